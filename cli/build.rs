@@ -9,7 +9,7 @@ fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     let variable = |name: &str| std::env::var(name).unwrap_or_default();
     // Only rustc's own linker for this architecture knows the options.
-    if variable("PROFILE") == "release" && variable("CARGO_CFG_TARGET_ARCH") == "x86_64" {
+    if variable("PROFILE") == "release" && variable("TARGET") == "x86_64-unknown-linux-gnu" {
         // Functions with the same instructions are stored once.
         println!("cargo::rustc-link-arg-bins=-Wl,--icf=all");
         if glibc_version().is_some_and(|version| version >= PACKED_RELOCATIONS) {

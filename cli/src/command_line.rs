@@ -10,16 +10,17 @@ use clap::error::ErrorKind;
 use clap::{ColorChoice, CommandFactory, FromArgMatches, Parser, Subcommand};
 use skep_client::{Certificates, NodeAddress};
 
+#[cfg(target_os = "linux")]
 use crate::flags::daemon::DaemonFlags;
 use crate::ui::{help, missing, output, style};
-use crate::{commands, user_config};
+use crate::{commands, platform, user_config};
 
 /// Exit code for an invalid command line, the same as Docker's.
 const USAGE_ERROR: u8 = 125;
 
 /// A swarm of containers in one binary
 #[derive(Parser)]
-#[command(name = "skep", version = skep_daemon::version().to_string(), disable_help_subcommand = true, max_term_width = 120)]
+#[command(name = "skep", version = platform::version_text(), disable_help_subcommand = true, max_term_width = 120)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) node: NodeArgs,
@@ -173,12 +174,16 @@ pub(crate) enum Command {
     /// Follow the events of the node and, on a manager, of the swarm
     Events(commands::system::EventsArgs),
     /// Take over Docker's swarm, images, volumes and containers
+    #[cfg(target_os = "linux")]
     Migrate(Box<commands::migrate::Args>),
     /// Run a node
+    #[cfg(target_os = "linux")]
     Daemon(DaemonFlags),
     /// Check whether this machine can be a node
+    #[cfg(target_os = "linux")]
     Doctor(commands::doctor::Args),
     /// Run test clusters with several nodes on this machine
+    #[cfg(target_os = "linux")]
     #[command(subcommand)]
     Lab(commands::lab::Args),
     /// Replace the program of all nodes, one after the other
@@ -195,6 +200,7 @@ pub(crate) enum Command {
         directory: PathBuf,
     },
     /// End the containers and networks that a stopped daemon has left; used when Skep is removed
+    #[cfg(target_os = "linux")]
     #[command(hide = true)]
     Halt(DaemonFlags),
     /// List containers
@@ -226,9 +232,11 @@ pub(crate) enum Command {
     /// Search Docker Hub for images
     Search(commands::image::registry::SearchArgs),
     /// Supervise one container; used by the daemon
+    #[cfg(target_os = "linux")]
     #[command(hide = true)]
     Shim,
     /// Encrypt what nodes send to each other; used by the daemon
+    #[cfg(target_os = "linux")]
     #[command(hide = true)]
     Tunnel {
         /// Directory of the tunnel
@@ -305,7 +313,7 @@ mod tests {
         for (line, part) in [
             ("skep compose up", Some("skep stack deploy")),
             ("skep sevrice ls", None),
-            ("skep lab start n1", None),
+            ("skep lab start n1", (!cfg!(target_os = "linux")).then_some("on a node")),
             ("skep service ls --nothing", None),
         ] {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();

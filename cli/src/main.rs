@@ -1,5 +1,5 @@
 //! `skep`: the command line. It sends requests to a node's Engine API and prints the responses; `skep daemon` runs a
-//! node.
+//! node. On macOS and Windows, the program is only a client.
 #![forbid(unsafe_code)]
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "doc comments are the help texts")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "output belongs to the command line")]
@@ -10,7 +10,8 @@ mod commands;
 mod completion;
 mod credentials;
 mod flags;
-#[cfg(test)]
+mod platform;
+#[cfg(all(test, target_os = "linux"))]
 mod reference;
 mod ui;
 mod user_config;
@@ -22,47 +23,19 @@ use skep_client::Client;
 
 use command_line::{Cli, Command};
 
+#[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: skep_runtime::Allocator = skep_runtime::Allocator;
 
 fn main() -> ExitCode {
-    // Handle `shim` first: this process must stay single-threaded and small.
-    let mut arguments = std::env::args_os();
-    if arguments.nth(1).is_some_and(|verb| verb == "shim") {
-        return exit_code(skep_runtime::shim_main(arguments));
-    }
-    // The resolver and the port proxy must be single-threaded, too, and their start delays a container.
-    if let [_, verb, directory] = &std::env::args_os().collect::<Vec<_>>()[..]
-        && let Some(role) = skep_resolver::Role::ALL.into_iter().find(|role| verb == role.command())
-    {
-        // A daemon asks with `--help` whether another version of the program has this process.
-        if directory == "--help" {
-            return ExitCode::SUCCESS;
-        }
-        return skep_resolver::run(role, directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
-    }
-    // The router changes its user before it starts threads.
-    if let [_, verb, directory] = &std::env::args_os().collect::<Vec<_>>()[..]
-        && verb == skep_router::COMMAND
-        && std::path::Path::new(directory).is_absolute()
-    {
-        return skep_router::run(directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
-    }
-    // Commands that enter namespaces also need a single-threaded process.
-    let arguments: Vec<String> = std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();
-    if let Some(done) = commands::lab::helper(&arguments) {
-        return match done {
-            Ok(code) => ExitCode::from(code),
-            Err(error) => {
-                ui::output::note(format!("Error: {}", ui::output::error_text(&error)));
-                ExitCode::FAILURE
-            }
-        };
+    #[cfg(target_os = "linux")]
+    if let Some(code) = run_helper() {
+        return code;
     }
     completion::answer_shell();
     let cli = match command_line::parse(std::env::args_os()) {
         Ok(cli) => cli,
-        Err(error) => return command_line::explain(&error, &arguments),
+        Err(error) => return command_line::explain(&error, &arguments()),
     };
     ui::style::init(cli.color);
     match run(cli) {
@@ -75,8 +48,43 @@ fn main() -> ExitCode {
     }
 }
 
-fn exit_code(code: i32) -> ExitCode {
-    ExitCode::from(u8::try_from(code).unwrap_or(1))
+fn arguments() -> Vec<String> {
+    std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect()
+}
+
+/// Runs one of the processes that a daemon or a lab starts. `None`: the arguments name none.
+#[cfg(target_os = "linux")]
+fn run_helper() -> Option<ExitCode> {
+    // Handle `shim` first: this process must stay single-threaded and small.
+    let mut words = std::env::args_os();
+    if words.nth(1).is_some_and(|verb| verb == "shim") {
+        return Some(ExitCode::from(u8::try_from(skep_runtime::shim_main(words)).unwrap_or(1)));
+    }
+    // The resolver and the port proxy must be single-threaded, too, and their start delays a container.
+    if let [_, verb, directory] = &std::env::args_os().collect::<Vec<_>>()[..]
+        && let Some(role) = skep_resolver::Role::ALL.into_iter().find(|role| verb == role.command())
+    {
+        // A daemon asks with `--help` whether another version of the program has this process.
+        if directory == "--help" {
+            return Some(ExitCode::SUCCESS);
+        }
+        return Some(skep_resolver::run(role, directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS));
+    }
+    // The router changes its user before it starts threads.
+    if let [_, verb, directory] = &std::env::args_os().collect::<Vec<_>>()[..]
+        && verb == skep_router::COMMAND
+        && std::path::Path::new(directory).is_absolute()
+    {
+        return Some(skep_router::run(directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS));
+    }
+    // Commands that enter namespaces also need a single-threaded process.
+    Some(match commands::lab::helper(&arguments())? {
+        Ok(code) => ExitCode::from(code),
+        Err(error) => {
+            ui::output::note(format!("Error: {}", ui::output::error_text(&error)));
+            ExitCode::FAILURE
+        }
+    })
 }
 
 /// Whether standard output was closed by its reader, e.g. `head`. This is not reported as an error.
@@ -89,7 +97,9 @@ fn broken_pipe(error: &anyhow::Error) -> bool {
 
 fn run(cli: Cli) -> Result<ExitCode> {
     match cli.command {
+        #[cfg(target_os = "linux")]
         Command::Daemon(args) => commands::daemon::run(args),
+        #[cfg(target_os = "linux")]
         Command::Lab(args) => commands::lab::run(args),
         Command::Completion { shell } => completion::print_script(shell).map(|()| ExitCode::SUCCESS),
         Command::Manual { directory } => {
@@ -97,10 +107,14 @@ fn run(cli: Cli) -> Result<ExitCode> {
                 .with_context(|| format!("the manual pages can't be written to {}", directory.display()))?;
             Ok(ExitCode::SUCCESS)
         }
+        #[cfg(target_os = "linux")]
         Command::Doctor(args) => commands::doctor::run(args),
+        #[cfg(target_os = "linux")]
         Command::Halt(args) => commands::daemon::halt(args).map(|()| ExitCode::SUCCESS),
         Command::Context(command) => commands::context::run(command).map(|()| ExitCode::SUCCESS),
+        #[cfg(target_os = "linux")]
         Command::Shim => Ok(ExitCode::FAILURE),
+        #[cfg(target_os = "linux")]
         Command::Tunnel { directory } => skep_tunnel::run(&directory).map(|()| ExitCode::SUCCESS),
         command => {
             let client = Client::new(cli.node.address()?).on_warning(ui::output::warning);
@@ -120,6 +134,7 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Ui(args) => commands::page::run(client, args).await?,
         Command::Route(command) => commands::route::run(client, command).await?,
         Command::Stack(command) => commands::stack::run(client, command).await?,
+        #[cfg(target_os = "linux")]
         Command::Migrate(args) => commands::migrate::run(client, *args).await?,
         Command::Notify(command) => commands::notify::run(client, command).await?,
         Command::Token(command) => commands::access::token::run(client, command).await?,
@@ -152,8 +167,10 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Login(args) => commands::image::registry::login(client, args).await?,
         Command::Logout { server } => commands::image::registry::logout(&server)?,
         Command::Search(args) => commands::image::registry::search(client, args).await?,
-        Command::Daemon(_) | Command::Doctor(_) | Command::Halt(_) | Command::Lab(_) | Command::Context(_) => {}
-        Command::Completion { .. } | Command::Manual { .. } => {}
+        Command::Context(_) | Command::Completion { .. } | Command::Manual { .. } => {}
+        #[cfg(target_os = "linux")]
+        Command::Daemon(_) | Command::Doctor(_) | Command::Halt(_) | Command::Lab(_) => {}
+        #[cfg(target_os = "linux")]
         Command::Shim | Command::Tunnel { .. } => {}
     }
     Ok(ExitCode::SUCCESS)

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use skep_common::Hinted;
+use skep_common::path::HOME_VARIABLE;
 use skep_common::token::{PREFIX, TokenText};
 
 /// The member with the name of the current context.
@@ -23,8 +24,8 @@ pub(crate) struct UserConfig {
 /// The configuration directory.
 pub(crate) fn directory() -> Result<PathBuf> {
     let dir = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
-    let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".docker"));
-    dir.or_else(home).context("neither DOCKER_CONFIG nor HOME is set")
+    let home = || std::env::var_os(HOME_VARIABLE).map(|home| PathBuf::from(home).join(".docker"));
+    dir.or_else(home).with_context(|| format!("neither DOCKER_CONFIG nor {HOME_VARIABLE} is set"))
 }
 
 impl UserConfig {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use http::Uri;
 use skep_common::token::{SERVER_NAME, TokenText};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::process::{ChildStdin, Command};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::crypto::ring;
@@ -204,6 +204,9 @@ impl NodeAddress {
 
     /// Connects to the node.
     pub async fn connect(&self) -> Result<Box<dyn Stream>> {
+        if self.host == DEFAULT_HOST && !cfg!(target_os = "linux") {
+            return Err(Error::NoNode);
+        }
         let opened = tokio::time::timeout(CONNECT_TIMEOUT, self.open()).await;
         let opened = opened.unwrap_or_else(|elapsed| Err(elapsed.into()));
         opened.map_err(|source| Error::Connect { host: self.host.clone(), source })
@@ -211,7 +214,10 @@ impl NodeAddress {
 
     async fn open(&self) -> Result<Box<dyn Stream>, ConnectError> {
         Ok(match &self.transport {
-            Transport::Unix(path) => Box::new(UnixStream::connect(path).await?),
+            #[cfg(unix)]
+            Transport::Unix(path) => Box::new(tokio::net::UnixStream::connect(path).await?),
+            #[cfg(not(unix))]
+            Transport::Unix(_) => return Err(io::Error::other("Windows can use only ssh:// and tcp://").into()),
             Transport::Tcp(authority) => Box::new(TcpStream::connect(authority).await?),
             Transport::Tls(authority, certificates) => {
                 let name = authority.rsplit_once(':').map_or(authority.as_str(), |(name, _)| name);

@@ -27,6 +27,9 @@ pub enum Error {
     /// The node's program does not have one of Skep's own routes yet.
     #[error("{}", too_old(.0))]
     TooOld(&'static str),
+    /// The user has selected no node, and this system can't be one.
+    #[error("{}", no_node())]
+    NoNode,
     /// There is no connection to the node.
     #[error("{}", cannot_connect(host))]
     Connect {
@@ -122,7 +125,7 @@ impl Error {
 
     /// Whether the node may answer later: it restarts, or the managers elect a leader.
     pub fn is_temporary(&self) -> bool {
-        self.status().is_none_or(|status| status == StatusCode::SERVICE_UNAVAILABLE)
+        !matches!(self, Self::NoNode) && self.status().is_none_or(|status| status == StatusCode::SERVICE_UNAVAILABLE)
     }
 }
 
@@ -148,6 +151,12 @@ pub fn rename_commands(message: &str) -> String {
 
 fn too_old(action: &str) -> Hinted {
     Hinted::new(format!("the daemon is too old to {action}"), "upgrade it, or use the `skep` of its version")
+}
+
+fn no_node() -> Hinted {
+    let hint = "for a new server, run `skep swarm init ssh://root@SERVER`; for one that has Skep, run `skep context \
+                create NAME --docker host=ssh://root@SERVER` and `skep context use NAME`";
+    Hinted::new("no node is selected, and nodes run only on Linux", hint)
 }
 
 fn cannot_connect(host: &str) -> Hinted {

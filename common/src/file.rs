@@ -2,7 +2,6 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -30,7 +29,12 @@ pub fn remove_durably(path: &Path) -> io::Result<()> {
 
 /// Writes the names in the directory of `path` to the disk.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    path.parent().map_or(Ok(()), sync_directory)
+}
+
+/// Writes the names in a directory to the disk. Windows has no call for that.
+pub fn sync_directory(directory: &Path) -> io::Result<()> {
+    if cfg!(windows) { Ok(()) } else { File::open(directory)?.sync_all() }
 }
 
 fn write(path: &Path, content: &[u8], sync: bool) -> io::Result<()> {
@@ -40,7 +44,11 @@ fn write(path: &Path, content: &[u8], sync: bool) -> io::Result<()> {
     temporary.push(format!(".{}-{}{UNFINISHED}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed)));
     let temporary = PathBuf::from(temporary);
     let written = (|| {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        let mut options = OpenOptions::new();
+        // On Windows, a file inherits the rights of its directory.
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+        let mut file = options.write(true).create(true).truncate(true).open(&temporary)?;
         file.write_all(content)?;
         if sync {
             file.sync_all()?;

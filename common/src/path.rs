@@ -1,6 +1,9 @@
-//! Paths on nodes and in containers. They are text with slashes, also for a client on Windows.
+//! Paths as text. Those on nodes and in containers have slashes, also for a client on Windows.
 
 use std::path::{MAIN_SEPARATOR, Path};
+
+/// The environment variable with the home directory of this machine's user.
+pub const HOME_VARIABLE: &str = if cfg!(windows) { "USERPROFILE" } else { "HOME" };
 
 /// An absolute path without `.`, `..` and double slashes, by its text alone.
 pub fn clean(path: &str) -> String {

@@ -97,6 +97,9 @@ pub enum Problem {
     /// The source of a bind mount is missing.
     #[error("{}", Hinted::new(format!("{} does not exist", .0), "create it, or write the absolute path that it has on the nodes"))]
     MissingSource(String),
+    /// The source of a bind mount does not travel with the stack, and no node can have its path.
+    #[error("{}", Hinted::new(format!("{} does not travel with the stack, and nodes have no paths of Windows", .0), "use a named volume, or an absolute path of the nodes; small files travel with :ro"))]
+    WindowsSource(String),
     /// The project exceeds the limit for its expanded size, in MiB.
     #[error("the project expands to more than {0} MiB; look for files, aliases or variables that repeat each other")]
     TooLarge(usize),

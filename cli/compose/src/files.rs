@@ -1,7 +1,6 @@
 //! The files of the user's machine, as far as a project needs them.
 
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use crate::budget::Budget;
@@ -36,7 +35,7 @@ pub trait ProjectFiles {
         } else {
             PathKind::Special
         };
-        Ok(PathInfo { kind, mode: metadata.mode() & 0o777, uid: metadata.uid(), gid: metadata.gid() })
+        Ok(PathInfo::new(kind, &metadata))
     }
 }
 
@@ -51,6 +50,20 @@ pub struct PathInfo {
     pub uid: u32,
     /// The numeric id of the group on the user's machine.
     pub gid: u32,
+}
+
+impl PathInfo {
+    #[cfg(unix)]
+    fn new(kind: PathKind, metadata: &std::fs::Metadata) -> Self {
+        use std::os::unix::fs::MetadataExt as _;
+        Self { kind, mode: metadata.mode() & 0o777, uid: metadata.uid(), gid: metadata.gid() }
+    }
+
+    /// Windows has no modes, and any file may be a script.
+    #[cfg(windows)]
+    fn new(kind: PathKind, _: &std::fs::Metadata) -> Self {
+        Self { kind, mode: 0o755, uid: 0, gid: 0 }
+    }
 }
 
 /// The kind of a path.
@@ -126,7 +139,7 @@ impl BaseDirectory<'_> {
     /// The absolute form of a path.
     pub(crate) fn resolve(self, path: &str) -> PathBuf {
         clean(&match path.strip_prefix('~') {
-            Some(rest) => self.home.join(rest.trim_start_matches('/')),
+            Some(rest) => self.home.join(rest.trim_start_matches(std::path::is_separator)),
             None => self.directory.join(path),
         })
     }

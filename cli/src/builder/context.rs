@@ -4,10 +4,12 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use skep_common::path::with_slashes;
 use skep_patterns::Excluded;
 use walkdir::WalkDir;
 
 use crate::flags::input;
+use crate::platform;
 use crate::ui::upload;
 
 /// Maximum depth of directories in a build context.
@@ -29,7 +31,7 @@ impl Dockerfile {
 
     /// A Dockerfile in a build context that the node fetches. `file`: its path there.
     pub(super) fn remote(file: Option<&Path>) -> Result<Self> {
-        let name = file.unwrap_or(Path::new("Dockerfile")).to_string_lossy().into_owned();
+        let name = with_slashes(file.unwrap_or(Path::new("Dockerfile")));
         ensure!(name != "-", "a build context with a URL has to contain its Dockerfile");
         Ok(Self { name, text: None })
     }
@@ -40,7 +42,7 @@ const EXTERNAL_DOCKERFILE: &str = ".dockerfile.skep";
 
 /// Finds the Dockerfile of the build context at `path`. `file`: the one that the user has named.
 pub(super) fn dockerfile(path: &str, file: Option<&Path>) -> Result<Dockerfile> {
-    let inside = |name: &Path| Dockerfile { name: name.to_string_lossy().into_owned(), text: None };
+    let inside = |name: &Path| Dockerfile { name: with_slashes(name), text: None };
     let Some(file) = file else { return Ok(inside(Path::new("Dockerfile"))) };
     if file.as_os_str() == "-" {
         ensure!(path != "-", "the Dockerfile and the build context can't both come from STDIN");
@@ -88,11 +90,11 @@ fn add_files(
 ) -> io::Result<()> {
     let mut entries = WalkDir::new(root).min_depth(1).sort_by_file_name().into_iter();
     while let Some(entry) = entries.next().transpose()? {
-        let name = &*entry.path().strip_prefix(root).map_err(io::Error::other)?.to_string_lossy();
+        let name = &*with_slashes(entry.path().strip_prefix(root).map_err(io::Error::other)?);
         let kind = entry.file_type();
         let left_out = excluded.contains(name) && !keep.contains(&name);
         if !left_out && (kind.is_file() || kind.is_symlink() || kind.is_dir()) {
-            archive.append_path_with_name(entry.path(), name)?;
+            platform::append(archive, entry.path(), Path::new(name))?;
         }
         let has_kept_file = || keep.iter().any(|kept| kept.starts_with(&format!("{name}/")));
         if kind.is_dir() && left_out && !excluded.has_exceptions() && !has_kept_file() {

@@ -24,13 +24,13 @@ use hyper_util::service::TowerToHyperService;
 use skep_client::Client;
 use skep_common::Hinted;
 use tokio::io::AsyncWriteExt;
-use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::credentials::{CredentialStore, Login, server_of};
 use crate::flags::parse;
+use crate::platform;
 
 /// Maximum size of one secret in bytes.
 const MAX_SECRET: u64 = 500 << 10;
@@ -90,9 +90,7 @@ impl SessionServices {
 
     /// Opens a session with the node.
     pub(super) async fn open(self, client: &Client) -> Result<BuildSession> {
-        let mut random = [0; 16];
-        rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
-        let id = BASE64_URL_SAFE_NO_PAD.encode(random);
+        let id = BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 16]>());
         let connection = client.builds().session(&id).await?.into_inner();
         let routes = tonic::service::Routes::new(SecretsServer::new(self.clone()))
             .add_service(SshServer::new(self))
@@ -147,14 +145,13 @@ fn read(path: &Path) -> Result<Vec<u8>> {
 fn agent(text: &str) -> Result<(String, PathBuf)> {
     let (id, socket) = text.split_once('=').unwrap_or((text, ""));
     let socket = if socket.is_empty() {
-        std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from).ok_or_else(|| {
+        platform::default_agent().ok_or_else(|| {
             Hinted::new(format!("--ssh {text}: SSH_AUTH_SOCK is not set"), "start an agent with \"ssh-agent\"")
         })?
     } else {
         PathBuf::from(socket)
     };
-    let kind = std::fs::metadata(&socket).with_context(|| format!("--ssh {text}: {}", socket.display()))?.file_type();
-    let is_socket = std::os::unix::fs::FileTypeExt::is_socket(&kind);
+    let is_socket = platform::is_agent(&socket).with_context(|| format!("--ssh {text}: {}", socket.display()))?;
     ensure!(is_socket, "--ssh {text}: {} is not a socket; add keys to an agent with \"ssh-add\"", socket.display());
     Ok((if id.is_empty() { "default" } else { id }.to_owned(), socket))
 }
@@ -189,8 +186,8 @@ impl Ssh for SessionServices {
         request: Request<Streaming<BytesMessage>>,
     ) -> Result<Response<Self::ForwardAgentStream>, Status> {
         let id = request.metadata().get("buildkit.ssh.id").and_then(|id| id.to_str().ok()).unwrap_or_default();
-        let agent = UnixStream::connect(self.agent(id)?).await?;
-        let (reader, mut writer) = agent.into_split();
+        let agent = platform::connect_agent(self.agent(id)?).await?;
+        let (reader, mut writer) = tokio::io::split(agent);
         let mut incoming = request.into_inner();
         let written = AbortOnDropHandle::new(tokio::spawn(async move {
             while let Ok(Some(message)) = incoming.message().await {
@@ -198,6 +195,8 @@ impl Ssh for SessionServices {
                     break;
                 }
             }
+            // Ignored: the agent may have closed the connection first.
+            let _ = writer.shutdown().await;
         }));
         let pieces = ReaderStream::new(reader).map(move |piece| {
             let _ = &written;

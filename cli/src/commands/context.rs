@@ -6,9 +6,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 use skep_client::{Certificates, DEFAULT_HOST, NodeAddress};
 use skep_common::Hinted;
-use skep_image::Digest;
 
 use crate::flags::input;
 use crate::ui::output::{self, ListArgs, line};
@@ -110,9 +110,9 @@ struct Directories {
 
 impl Directories {
     fn of(name: &str) -> Result<Self> {
-        let id = Digest::of(name.as_bytes());
+        let id = hex::encode(Sha256::digest(name));
         let contexts = user_config::directory()?.join("contexts");
-        Ok(Self { meta: contexts.join("meta").join(id.hex()), tls: contexts.join("tls").join(id.hex()) })
+        Ok(Self { meta: contexts.join("meta").join(&id), tls: contexts.join("tls").join(&id) })
     }
 
     fn certificates(&self) -> Certificates {

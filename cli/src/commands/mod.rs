@@ -4,10 +4,14 @@
 pub(crate) mod access;
 pub(crate) mod container;
 pub(crate) mod context;
+#[cfg(target_os = "linux")]
 pub(crate) mod daemon;
+#[cfg(target_os = "linux")]
 pub(crate) mod doctor;
 pub(crate) mod image;
+#[cfg(target_os = "linux")]
 pub(crate) mod lab;
+#[cfg(target_os = "linux")]
 pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;

@@ -8,6 +8,7 @@ use skep_client::Client;
 use skep_web::Mode;
 use tokio::net::TcpListener;
 
+use crate::platform;
 use crate::ui::output;
 use crate::ui::progress::{self, Changed, Operation, ProgressOutput};
 
@@ -42,7 +43,9 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     let announce = |url: &str| {
         if output::line(url).is_ok() && !args.no_open {
             // Without a browser, the printed address is enough.
-            drop(tokio::process::Command::new("xdg-open").arg(url).stdout(Stdio::null()).stderr(Stdio::null()).spawn());
+            let (program, arguments) = platform::BROWSER;
+            let mut browser = tokio::process::Command::new(program);
+            drop(browser.args(arguments).arg(url).stdout(Stdio::null()).stderr(Stdio::null()).spawn());
         }
     };
     Ok(skep_web::serve(listener, client.clone(), mode, announce).await?)

@@ -1,5 +1,6 @@
 //! Flags that several commands share, and parsers for the values of flags.
 
+#[cfg(target_os = "linux")]
 pub(crate) mod daemon;
 pub(crate) mod health;
 pub(crate) mod input;

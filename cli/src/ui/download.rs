@@ -1,14 +1,14 @@
 //! Writes an archive from the daemon to a file or to standard output, for `skep save` and `skep export`.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use futures::{StreamExt as _, TryStreamExt as _};
 use skep_client::ByteStream;
 
+use crate::platform;
 use crate::ui::bars::Bars;
 use crate::ui::output;
 
@@ -35,12 +35,15 @@ async fn write_file(stream: ByteStream, path: &Path) -> Result<()> {
     }
     let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
     let directory = path.parent().unwrap_or(&path);
-    let permissions = existing.map_or(Permissions::from_mode(0o666), |existing| existing.permissions());
-    let file = tempfile::Builder::new().suffix(".partial").permissions(permissions).tempfile_in(directory)?;
+    let mut builder = tempfile::Builder::new();
+    if let Some(permissions) = platform::default_permissions() {
+        builder.permissions(existing.map_or(permissions, |existing| existing.permissions()));
+    }
+    let file = builder.suffix(".partial").tempfile_in(directory)?;
     copy(stream, file.as_file()).await?;
     file.as_file().sync_all()?;
     file.persist(&path)?;
-    Ok(File::open(directory)?.sync_all()?)
+    Ok(skep_common::file::sync_directory(directory)?)
 }
 
 async fn copy(mut stream: ByteStream, mut file: &File) -> Result<()> {

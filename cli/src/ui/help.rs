@@ -2,6 +2,7 @@
 
 use clap::Command;
 
+use crate::ui::missing::needs_linux;
 use crate::ui::output;
 
 /// The commands of `skep --help`, the most used first.
@@ -135,7 +136,7 @@ fn groups(skep: &Command) -> String {
     let mut text = String::new();
     for (title, names) in GROUPS {
         text += &format!("{header}{title}:{header:#}\n");
-        for name in names.split(' ') {
+        for name in names.split(' ').filter(|name| !needs_linux(name)) {
             let about = skep.find_subcommand(name).and_then(Command::get_about).map(ToString::to_string);
             let about = textwrap::wrap(&about.unwrap_or_default(), about_width).join(&format!("\n{indent}"));
             text += &format!("  {literal}{name:name_width$}{literal:#}  {about}\n");
@@ -169,6 +170,7 @@ mod tests {
         let mut visible: Vec<&str> =
             skep.get_subcommands().filter(|c| !c.is_hide_set()).map(Command::get_name).collect();
         let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
+        grouped.retain(|name| !needs_linux(name));
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible);
@@ -176,7 +178,7 @@ mod tests {
 
     #[test]
     fn examples_are_valid_and_fit_on_a_narrow_terminal() {
-        for (line, purpose) in EXAMPLES {
+        for (line, purpose) in EXAMPLES.iter().filter(|(line, _)| !line.split(' ').any(needs_linux)) {
             let error = parse(shlex::split(line).unwrap_or_default()).err().map(|error| error.to_string());
             assert_eq!(error, None, "{line}");
             assert!(line.len() <= 78 && purpose.len() <= 76, "{line}");

@@ -1,4 +1,4 @@
-//! Suggests alternatives for commands that exist only in Docker. Pure.
+//! Suggests alternatives for commands that exist only in Docker, or only on Linux. Pure.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use skep_client::DEFAULT_HOST;
@@ -13,14 +13,22 @@ const ALTERNATIVES: [(&[&str], &str); 2] = [
 /// Groups whose commands Skep implements completely.
 const GROUPS: [&str; 9] = ["config", "lab", "network", "node", "secret", "service", "stack", "swarm", "task"];
 
-/// Returns an error with a hint if the user entered a command that only Docker has. `words`: the arguments of the
-/// command line.
+/// Whether this is a command for the machine of a node, and the program is only a client.
+pub(crate) fn needs_linux(command: &str) -> bool {
+    !cfg!(target_os = "linux") && ["daemon", "doctor", "lab", "migrate"].contains(&command)
+}
+
+/// Returns an error with a hint if the user entered a missing command. `words`: the arguments of the command line.
 pub(crate) fn hint(error: &clap::Error, words: &[String]) -> Option<Hinted> {
     let ErrorKind::InvalidSubcommand = error.kind() else { return None };
     let Some(ContextValue::String(command)) = error.get(ContextKind::InvalidSubcommand) else { return None };
     let group = words.iter().take_while(|word| *word != command).last();
     if group.is_some_and(|group| GROUPS.contains(&group.as_str())) {
         return None;
+    }
+    if needs_linux(command) {
+        let hint = format!("run it on a node: ssh root@SERVER skep {command}");
+        return Some(Hinted::new(format!("the command {command:?} exists only on Linux"), hint));
     }
     let (_, alternative) = ALTERNATIVES.iter().find(|(commands, _)| commands.contains(&command.as_str()))?;
     let hint = format!("{alternative}; with DOCKER_HOST={DEFAULT_HOST}, `docker` uses this node");

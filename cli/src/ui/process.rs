@@ -45,9 +45,9 @@ impl ProcessFlags {
 pub(crate) async fn run(client: &Client, container: &str, config: ExecConfig) -> Result<Option<ExitCode>> {
     let (api, tty, input) = (client.execs(), config.tty == Some(true), config.attach_stdin == Some(true));
     // A short program would end before the first resize.
-    let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok().filter(|_| tty);
+    let size = skep_terminal::size().filter(|_| tty);
     let config = ExecConfig {
-        console_size: size.map(|size| vec![size.ws_row.into(), size.ws_col.into()]),
+        console_size: size.map(|size| vec![size.rows.into(), size.columns.into()]),
         attach_stdout: Some(true),
         attach_stderr: Some(true),
         ..config

@@ -26,6 +26,7 @@ pub(crate) fn init(choice: clap::ColorChoice) {
         clap::ColorChoice::Never => ColorChoice::Never,
     };
     choice.write_global();
+    skep_terminal::enable_escape_sequences();
     let stdout = AutoStream::choice(&std::io::stdout()) != ColorChoice::Never;
     let stderr = AutoStream::choice(&std::io::stderr()) != ColorChoice::Never;
     COLORS_STDOUT.store(stdout, Ordering::Relaxed);

@@ -5,11 +5,10 @@ use std::io::{IsTerminal, Read};
 use anyhow::{Context, Result};
 use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt;
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use skep_client::containers::TerminalSize;
 use skep_client::{Connection, Error, Frames, frames};
+use skep_terminal::{SavedModes, SignalSet, WindowSize};
 use tokio::io::AsyncWriteExt;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 
@@ -25,26 +24,6 @@ pub(crate) enum SessionEnd {
     Closed,
     /// The user has detached.
     Detached,
-}
-
-/// Sets the terminal to raw mode, and restores its settings on drop.
-struct RawMode(Termios);
-
-impl RawMode {
-    fn new() -> Result<Self> {
-        let before = tcgetattr(std::io::stdin())?;
-        let mut raw = before.clone();
-        raw.make_raw();
-        tcsetattr(std::io::stdin(), OptionalActions::Now, &raw)?;
-        Ok(Self(before))
-    }
-}
-
-impl Drop for RawMode {
-    fn drop(&mut self) {
-        // Ignored: errors can't be reported from `drop`.
-        let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0);
-    }
 }
 
 /// Prints the output of a container until it ends.
@@ -64,7 +43,8 @@ pub(crate) async fn attach_streams(
 ) -> Result<SessionEnd> {
     let is_terminal = tty && std::io::stdin().is_terminal();
     let _raw = if is_terminal && input {
-        Some(RawMode::new().context("the terminal can't be set to raw mode")?)
+        let raw = SavedModes::new().and_then(|modes| modes.enter_raw_mode().map(|()| modes));
+        Some(raw.context("the terminal can't be set to raw mode")?)
     } else {
         None
     };
@@ -74,7 +54,7 @@ pub(crate) async fn attach_streams(
         if !input {
             return std::future::pending().await;
         }
-        let (mut stdin, mut keys) = (standard_input(), DetachDetector::default());
+        let (mut stdin, mut keys) = (standard_input(is_terminal), DetachDetector::default());
         while let Some(bytes) = stdin.recv().await {
             let (bytes, detached) = if is_terminal { keys.pass(&bytes) } else { (bytes, false) };
             if program.write_all(&bytes).await.is_err() {
@@ -92,11 +72,11 @@ pub(crate) async fn attach_streams(
         if !is_terminal {
             return std::future::pending::<Result<()>>().await;
         }
-        let mut changes = signal(SignalKind::window_change())?;
+        let mut changes = SignalSet::resize()?;
         loop {
-            if let Ok(size) = tcgetwinsize(std::io::stdout()) {
+            if let Some(WindowSize { rows, columns }) = skep_terminal::size() {
                 // Ignored: the process may have ended.
-                let _ = resize(TerminalSize { rows: size.ws_row, columns: size.ws_col }).await;
+                let _ = resize(TerminalSize { rows, columns }).await;
             }
             changes.recv().await;
         }
@@ -109,11 +89,12 @@ pub(crate) async fn attach_streams(
 }
 
 /// Reads standard input on a separate thread, because a blocking read can't be cancelled.
-fn standard_input() -> mpsc::Receiver<Bytes> {
+fn standard_input(is_raw: bool) -> mpsc::Receiver<Bytes> {
     let (sender, receiver) = mpsc::channel(1);
     std::thread::spawn(move || {
         let mut buffer = vec![0; 32 << 10];
-        while let Ok(count @ 1..) = std::io::stdin().read(&mut buffer) {
+        let read = if is_raw { skep_terminal::read_raw } else { |buffer: &mut [u8]| std::io::stdin().read(buffer) };
+        while let Ok(count @ 1..) = read(&mut buffer) {
             if sender.blocking_send(Bytes::copy_from_slice(&buffer[..count])).is_err() {
                 return;
             }

@@ -1,7 +1,6 @@
 //! Archives on their way to the node: made while they are sent or read from a file, with a bar on a terminal.
 
 use std::io::{self, BufWriter, Write};
-use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
@@ -13,6 +12,8 @@ use tokio::fs::File;
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 
+use crate::platform;
+
 /// Size of the chunks in which files are read, in bytes.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
@@ -23,7 +24,7 @@ const CHANNEL_CAPACITY: usize = 4;
 pub(crate) async fn file(path: Option<&Path>) -> Result<(ReaderStream<File>, Option<u64>)> {
     let file = match path {
         Some(path) => File::open(path).await.with_context(|| format!("{} can't be read", path.display()))?,
-        None => File::from_std(io::stdin().as_fd().try_clone_to_owned()?.into()),
+        None => File::from_std(platform::duplicate(io::stdin())?),
     };
     let size = file.metadata().await.ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
     Ok((ReaderStream::with_capacity(file, CHUNK_BYTES), size))

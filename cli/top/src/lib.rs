@@ -25,11 +25,12 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use skep_client::Client;
+use skep_terminal::{Keyboard, SignalSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use app::{App, Effect};
 pub use rows::{SortKey, Tab};
-use terminal::{Keyboard, Screen, Signals};
+use terminal::Screen;
 
 /// The shortest time between two frames, so that a busy log does not use a whole CPU.
 const FRAME_PAUSE: Duration = Duration::from_millis(30);
@@ -75,7 +76,8 @@ pub async fn run(client: &Client, config: &Config) -> Result<(), Error> {
     let client = feeds::quiet(client);
     let mut updates = feeds::updates(&client, &role);
     let mut log = stream::pending().boxed_local();
-    let (mut signals, keyboard) = (Signals::new()?, Keyboard::new()?);
+    let (mut resize, mut interrupt, mut end) = (SignalSet::resize()?, SignalSet::interrupt()?, SignalSet::end()?);
+    let keyboard = Keyboard::new()?;
     let mut screen = Screen::enter()?;
     let (mut last_frame, mut pause) = (Instant::now(), Duration::ZERO);
     loop {
@@ -86,7 +88,7 @@ pub async fn run(client: &Client, config: &Config) -> Result<(), Error> {
                 (last_frame, pause) = (Instant::now(), CLOCK_PAUSE);
                 continue;
             }
-            typed = keyboard.read() => keys = typed?,
+            typed = keyboard.read() => keys = keys::parse(&typed?),
             Some(update) = updates.next() => {
                 // `ssh` writes its errors to the terminal.
                 if update.is_failed_contact() {
@@ -95,9 +97,9 @@ pub async fn run(client: &Client, config: &Config) -> Result<(), Error> {
                 app.update(update, Instant::now());
             }
             Some(event) = log.next() => app.extend_log(event),
-            _ = signals.resize.recv() => screen.invalidate(),
-            _ = signals.interrupt.recv() => return Ok(()),
-            () = signals.end.recv() => return Ok(()),
+            () = resize.recv() => screen.invalidate(),
+            () = interrupt.recv() => return Ok(()),
+            () = end.recv() => return Ok(()),
         }
         pause = FRAME_PAUSE;
         for effect in keys.into_iter().filter_map(|key| app.press(key)).collect::<Vec<_>>() {
@@ -111,8 +113,8 @@ pub async fn run(client: &Client, config: &Config) -> Result<(), Error> {
                     tokio::select! {
                         result = shell::run(config, &target) => app.notice = result.err().map(|error| error.to_string()),
                         // Ctrl-C before the shell has started.
-                        _ = signals.interrupt.recv() => {}
-                        () = signals.end.recv() => return Ok(()),
+                        () = interrupt.recv() => {}
+                        () = end.recv() => return Ok(()),
                     }
                     screen = Screen::enter()?;
                     // The deadlines of requests have passed in the meantime.

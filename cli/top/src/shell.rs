@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use std::process::Stdio;
 use std::time::Duration;
 
+use skep_terminal::SavedModes;
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 use crate::Config;
-use crate::terminal::SavedModes;
 
 /// It hides the status of the user's last command, so a failure means that there was no shell.
 const SCRIPT: &str = "if command -v bash >/dev/null; then bash; else sh; fi; exit 0";

@@ -5,8 +5,6 @@ use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
-use rustix::time::{ClockId, clock_gettime};
-
 use crate::{Budget, Overrun};
 
 /// A thread charges its costs after this time or this many bytes. Reading its clock is a system call.
@@ -34,8 +32,15 @@ impl Charging {
     }
 }
 
+#[cfg(target_os = "linux")]
 fn thread_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+/// Only nodes have budgets. A client shares code with checkpoints.
+#[cfg(not(target_os = "linux"))]
+fn thread_time() -> Duration {
+    Duration::ZERO
 }
 
 /// Changes the budget of this thread, and returns the previous one.

@@ -56,7 +56,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-doctor", &["skep-net-kernel", "skep-netdrv"]),
     ("skep-model", &[]),
     ("skep-client", &["skep-model"]),
-    ("skep-top", &["skep-client", "skep-model"]),
+    ("skep-terminal", &[]),
+    ("skep-top", &["skep-client", "skep-model", "skep-terminal"]),
     ("skep-web", &["skep-client", "skep-model"]),
     (
         "skep-metrics",
@@ -123,6 +124,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-client",
             "skep-model",
             "skep-compose",
+            "skep-terminal",
             "skep-top",
             "skep-web",
             "skep-image",

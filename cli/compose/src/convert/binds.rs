@@ -9,6 +9,7 @@ use std::hash::Hasher;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use skep_common::path::with_slashes;
 use skep_model::docker::{Mount, MountBindOptions, MountTmpfsOptions, MountType};
 
 use super::mounts::{ContainerFiles, DEFAULT_MODE, DataTarget, tmpfs};
@@ -120,6 +121,9 @@ impl Converter<'_> {
                 }
             }
         }
+        if cfg!(windows) && !mount.source.starts_with('/') {
+            return Err(Problem::WindowsSource(shown).at("volumes"));
+        }
         if creates {
             self.note(
                 "volumes",
@@ -159,7 +163,7 @@ impl Converter<'_> {
         let found =
             self.directory.ancestors().enumerate().find_map(|(up, above)| Some((up, path.strip_prefix(above).ok()?)));
         let (up, rest) = found.unwrap_or((0, path));
-        format!("{}{}", if up == 0 { "./".to_owned() } else { "../".repeat(up) }, rest.display())
+        format!("{}{}", if up == 0 { "./".to_owned() } else { "../".repeat(up) }, with_slashes(rest))
     }
 
     /// Whether a service can write to a path or to something in it.
@@ -260,10 +264,8 @@ impl Converter<'_> {
                 below.ancestors().take_while(|it| *it != Path::new(target)).any(|it| files.targets.contains(it));
             match file.info.kind {
                 _ if is_hidden => {}
-                PathKind::Directory(_) => files.mounts.push(directory(&below.to_string_lossy())),
-                PathKind::File(_) | PathKind::Special => {
-                    _ = self.carry(file, below.to_string_lossy().into_owned(), files)
-                }
+                PathKind::Directory(_) => files.mounts.push(directory(&with_slashes(&below))),
+                PathKind::File(_) | PathKind::Special => _ = self.carry(file, with_slashes(&below), files),
             }
         }
     }

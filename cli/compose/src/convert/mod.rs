@@ -118,7 +118,11 @@ impl Converter<'_> {
         self.place = place;
         // An error in another file has the absolute path of that file.
         convert(self).map_err(|error| {
-            if error.place.starts_with('/') { error.in_file(Path::new(&self.place)) } else { error.below(&self.place) }
+            if Path::new(&error.place).is_absolute() {
+                error.in_file(Path::new(&self.place))
+            } else {
+                error.below(&self.place)
+            }
         })
     }
 

@@ -109,7 +109,7 @@ impl Converter<'_> {
         if mount.target.is_empty() {
             return Err(Problem::Expected("the path in the container").at("volumes.target"));
         }
-        let target = clean(&Path::new("/").join(&mount.target)).to_string_lossy().into_owned();
+        let target = skep_common::path::clean(&mount.target);
         let common =
             Mount { target: Some(target.clone()), read_only: mount.read_only.and_then(given), ..Mount::default() };
         let kind = mount.r#type.unwrap_or(ComposeMountType::Volume);

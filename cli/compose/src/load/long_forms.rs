@@ -53,7 +53,7 @@ impl LongForms<'_> {
             && let Some(options) = object.get_mut("driver_opts")
             && options.text_of("o").is_some_and(|mode| mode == "bind")
         {
-            self.path(options, "device");
+            self.path_of_node(options, "device");
         }
         Ok(())
     }
@@ -152,7 +152,7 @@ impl LongForms<'_> {
                 if mount.text_of("source").is_some_and(|source| !source.starts_with(['/', '~'])) {
                     mount.set(RELATIVE_KEY, true);
                 }
-                self.path(&mut mount, "source");
+                self.path_of_node(&mut mount, "source");
             }
             if let Some(volume) = mount.get_mut("volume") {
                 pairs(volume, "labels").map_err(|error| error.problem)?;
@@ -163,6 +163,14 @@ impl LongForms<'_> {
             |option| Note::without_effect(format!("{place}.volumes"), format!("the option {option:?} is unknown"));
         self.notes.extend(unknown.into_iter().map(note));
         Ok(())
+    }
+
+    /// Like [`Self::path`], but `/srv` is a path of the nodes, and gets no drive on Windows.
+    fn path_of_node(&self, parent: &mut Yaml, key: &str) {
+        match parent.text_of(key) {
+            Some(path) if path.starts_with('/') => parent.set(key, skep_common::path::clean(&path).as_str()),
+            _ => self.path(parent, key),
+        }
     }
 
     /// Makes the path below a key absolute.

@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use skep_common::path::HOME_VARIABLE;
+
 use crate::error::{Error, Problem, Result};
 use crate::files::{BaseDirectory, LimitedFiles, PathKind};
 use crate::model::{self, VALUE_KEY};
@@ -27,7 +29,7 @@ const MAX_DEPTH: usize = 32;
 
 /// Reads a project.
 pub(crate) fn project(sources: &Sources<'_>) -> Result<Project> {
-    let home = PathBuf::from(sources.variables.get("HOME").map_or("/", String::as_str));
+    let home = PathBuf::from(sources.variables.get(HOME_VARIABLE).map_or("/", String::as_str));
     let (missing, notes) = Default::default();
     let loader = ProjectLoader { files: LimitedFiles::new(sources.access), home, missing, notes };
     let chosen = sources.choose(&loader)?;
@@ -239,5 +241,5 @@ fn placed(error: Error, place: impl FnOnce() -> String) -> Error {
 
 /// Adds the name of a file to an error about its keys. An error in another file starts with that file's absolute path.
 fn at_file(error: Error, file: &Path) -> Error {
-    if error.place.starts_with('/') { error } else { error.in_file(file) }
+    if Path::new(&error.place).is_absolute() { error } else { error.in_file(file) }
 }

@@ -1,6 +1,7 @@
 //! The short forms of ports, mounts and devices: texts whose parts are separated by colons.
 
 use std::ops::RangeInclusive;
+use std::path::Path;
 
 use crate::error::Problem;
 use crate::syntax::Yaml;
@@ -52,7 +53,12 @@ pub(crate) fn range(text: &str) -> Option<RangeInclusive<u16>> {
 
 /// `[SOURCE:]TARGET[:OPTIONS]`. Adds the options that nobody knows to `unknown`; Compose drops them.
 pub(super) fn mount(short: &str, unknown: &mut Vec<String>) -> Result<Yaml, Problem> {
-    let parts: Vec<&str> = short.split(':').collect();
+    // On Windows, the colon of `C:\conf` separates no parts.
+    let mut parts: Vec<&str> = short.split(':').collect();
+    let has_drive = cfg!(windows) && parts.len() > 2 && parts[0].len() == 1 && Path::new(short).is_absolute();
+    if has_drive {
+        parts.splice(..2, [&short[..2 + parts[1].len()]]);
+    }
     let (source, target, options) = match parts[..] {
         [target] if !target.is_empty() => {
             return Ok(Yaml::mapping([("type", "volume".into()), ("target", target.into())]));
@@ -61,7 +67,7 @@ pub(super) fn mount(short: &str, unknown: &mut Vec<String>) -> Result<Yaml, Prob
         [source, target, options] if !parts.contains(&"") => (source, target, options),
         _ => return Err(Problem::invalid("mount", short, "data:/data, or ./app.conf:/etc/app.conf:ro")),
     };
-    let kind = if source.starts_with(['/', '.', '~']) { "bind" } else { "volume" };
+    let kind = if has_drive || source.starts_with(['/', '.', '~']) { "bind" } else { "volume" };
     let mut mount = Yaml::mapping([("type", kind.into()), ("source", source.into()), ("target", target.into())]);
     let mut bind = (kind == "bind").then(|| Yaml::mapping([]));
     let mut set_bind = |key: &str, value: &str| bind.get_or_insert_with(|| Yaml::mapping([])).set(key, value);

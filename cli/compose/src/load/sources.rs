@@ -14,6 +14,8 @@ const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose
 /// The names of the file that is merged into it.
 const OVERRIDE_FILES: [&str; 4] =
     ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+/// Separates the files of `COMPOSE_FILE`.
+const SEPARATOR: &str = if cfg!(windows) { ";" } else { ":" };
 const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// Where a project comes from.
@@ -61,7 +63,7 @@ impl Sources<'_> {
         let first_directory = self.directory_of(&self.files);
         variables = with_env_files(variables, &first_directory)?;
         let separator =
-            variables.get("COMPOSE_PATH_SEPARATOR").filter(|text| !text.is_empty()).map_or(":", String::as_str);
+            variables.get("COMPOSE_PATH_SEPARATOR").filter(|text| !text.is_empty()).map_or(SEPARATOR, String::as_str);
         let mut files = or_listed(&self.files, &variables, "COMPOSE_FILE", separator);
         if self.files.is_empty() {
             files = files.iter().map(|file| self.current_directory.join(file)).collect();

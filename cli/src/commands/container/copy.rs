@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -14,6 +13,7 @@ use skep_client::{ByteStream, Client};
 use tar::EntryType;
 use tokio::runtime::Handle;
 
+use crate::platform;
 use crate::ui::upload::{self, stream};
 use crate::ui::{download, output};
 
@@ -25,9 +25,10 @@ const MAX_DIRECTORY_HEADERS: u64 = 256 << 20;
 const MAX_NAME_CHARS: usize = 255;
 
 /// Parses `CONTAINER:PATH` or `NODE/CONTAINER:PATH`. `None`: the argument is a local path. As in Docker, one with a
-/// colon needs `./` or `/` at its start.
+/// colon needs `./` or `/` at its start, or a drive on Windows.
 fn parse_container_path(text: &str) -> Option<(&str, &str)> {
-    text.split_once(':').filter(|(container, _)| !container.is_empty() && !container.starts_with(['/', '.']))
+    let is_local = text.starts_with('.') || Path::new(text).has_root();
+    text.split_once(':').filter(|(container, _)| !container.is_empty() && !is_local)
 }
 
 /// Copies files between this machine and a container. `-` means a tar stream on standard input or output.
@@ -92,7 +93,7 @@ impl Read for Download {
 fn destination(source: &Path, target: &str, into: bool) -> Result<(String, PathBuf)> {
     let target = Path::new(target);
     source.symlink_metadata().with_context(|| source.display().to_string())?;
-    let is_content = source == Path::new(".") || source.as_os_str().as_encoded_bytes().ends_with(b"/.");
+    let is_content = source == Path::new(".") || skep_common::path::with_slashes(source).ends_with("/.");
     let (directory, name) = match (into, target.parent(), target.file_name(), source.file_name()) {
         (false, Some(parent), Some(name), _) => (parent, name.into()),
         _ if is_content => (target, PathBuf::new()),
@@ -125,17 +126,17 @@ fn pack(source: &Path, name: &Path, out: impl Write) -> io::Result<()> {
                 header
             };
             // `append_path_with_name` ignores the name for special files, so they would end up elsewhere.
-            if metadata.file_type().is_fifo() {
+            if platform::is_fifo(&metadata) {
                 return tar.append_data(&mut empty(EntryType::Fifo), &name, io::empty());
             }
             if !metadata.is_file() && !metadata.is_symlink() {
                 output::note(format!("WARNING: {} is a device or socket, and is left out", path.display()));
                 return Ok(());
             }
-            let inode = (metadata.is_file() && metadata.nlink() > 1).then(|| (metadata.dev(), metadata.ino()));
+            let inode = platform::shared_inode(&metadata);
             match inode.map(|inode| first_names.entry(inode).or_insert_with(|| name.clone())) {
                 Some(first) if *first != name => tar.append_link(&mut empty(EntryType::Link), &name, first),
-                _ => tar.append_path_with_name(&path, &name),
+                _ => platform::append(&mut tar, &path, &name),
             }
         };
         append().map_err(|error| io::Error::new(error.kind(), format!("{} can't be sent: {error}", path.display())))?;
@@ -162,8 +163,7 @@ fn unpack(tar: impl Read, inside: &str, target: &Path) -> Result<()> {
     let target = if target.is_dir() { target.canonicalize()? } else { target.to_owned() };
     let to = if target.is_dir() && ![".", ""].contains(&name) { target.join(name) } else { target };
     // The copy is on disk before it replaces files, and its names are before the command ends.
-    let disk = std::fs::File::open(temporary.path())?;
-    let sync = || rustix::fs::syncfs(&disk).map_err(std::io::Error::from);
+    let sync = platform::file_system_sync(temporary.path())?;
     sync()
         .and_then(|()| merge(&from, &to))
         .and_then(|()| sync())
@@ -254,9 +254,11 @@ mod tests {
         for local in ["/a/b:c", "./a:b", "-", "file", ":x"] {
             assert_eq!(parse_container_path(local), None, "{local}");
         }
+        assert_eq!(parse_container_path(r"C:\data").is_none(), cfg!(windows));
     }
 
     /// An archive with a symbolic link, or with a directory that contains the file `key`.
+    #[cfg(unix)]
     fn sent(name: &str, link: Option<&Path>) -> Result<io::Cursor<Vec<u8>>> {
         let mut tar = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
@@ -272,6 +274,7 @@ mod tests {
         Ok(io::Cursor::new(tar.into_inner()?))
     }
 
+    #[cfg(unix)]
     #[test]
     fn a_target_that_an_earlier_copy_made_a_link_is_refused() -> Result<()> {
         let own = tempfile::tempdir()?;
@@ -285,6 +288,7 @@ mod tests {
         Ok(())
     }
 
+    #[cfg(unix)]
     #[test]
     fn links_in_a_copied_archive_are_not_followed() -> Result<()> {
         // The copied path, and the name that is first a symbolic link and then a directory.
@@ -305,8 +309,10 @@ mod tests {
         Ok(())
     }
 
+    #[cfg(unix)]
     #[test]
     fn links_stay_links_and_special_files_are_neither_created_nor_replaced() -> Result<()> {
+        use std::os::unix::fs::MetadataExt as _;
         let own = tempfile::tempdir()?;
         let at = |name: &str| own.path().join(name);
         std::fs::create_dir_all(at("from/inner"))?;
@@ -336,6 +342,7 @@ mod tests {
         Ok(())
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn a_fifo_is_sent_under_its_new_name_and_a_socket_is_left_out() -> Result<()> {
         use rustix::fs::{CWD, FileType, Mode, mknodat};

@@ -89,8 +89,6 @@ impl Read for FixedLengthReader {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use std::fs;
-    use std::os::unix::fs::symlink;
-    use std::os::unix::net::UnixListener;
 
     use futures::TryStreamExt;
     use tar::EntryType;
@@ -151,14 +149,15 @@ mod tests {
         for marks in [&MARKS[..], &[("manifest.json", b"[]")]] {
             assert_eq!(files(layout(marks).path()).unwrap().len(), marks.len());
         }
+        #[cfg(unix)]
         for below in ["", "blobs/sha256/x"] {
             let dir = layout(&[MARKS[0], MARKS[1], ("blobs/sha256/x/y", b"")]);
             let link = dir.path().join(below).join("link");
-            symlink("/etc/hostname", &link).unwrap();
+            std::os::unix::fs::symlink("/etc/hostname", &link).unwrap();
             assert!(refused(&dir).contains(&format!("{} is neither", link.display())));
             fs::remove_file(link).unwrap();
             let socket = dir.path().join(below).join("socket");
-            UnixListener::bind(&socket).unwrap();
+            std::os::unix::net::UnixListener::bind(&socket).unwrap();
             assert!(refused(&dir).contains(&format!("{} is neither", socket.display())));
         }
     }

@@ -12,10 +12,9 @@ use skep_client::nodes::NodeExt as _;
 use skep_client::swarm::{MembershipExt as _, SwarmExt as _};
 use skep_client::{Client, Filters};
 use skep_common::Hinted;
-use skep_daemon::Severity;
 use skep_model::docker::{Node, NodeSpecRoleEnum as Role, NodeState};
 use skep_model::swarm::JoinRequest;
-use tokio::signal::unix::{SignalKind, signal};
+use skep_terminal::SignalSet;
 
 use super::ssh::Ssh;
 use crate::ui::output::{error_text, join_errors, line, warning};
@@ -156,11 +155,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
     if let Some(program) = &args.program {
         ensure!(program.is_file(), "{} is not a program", program.display());
     }
-    let mut terminated = signal(SignalKind::terminate())?;
+    let mut terminated = SignalSet::terminate()?;
     tokio::select! {
         result = add_all(client, &args) => result,
         _ = tokio::signal::ctrl_c() => bail!("interrupted; repeat the command to continue"),
-        _ = terminated.recv() => bail!("interrupted; repeat the command to continue"),
+        () = terminated.recv() => bail!("interrupted; repeat the command to continue"),
     }
 }
 
@@ -258,9 +257,18 @@ async fn install(ssh: &Ssh, args: &Args, say: &impl Fn(String) -> Result<()>) ->
 #[derive(Deserialize)]
 struct RemoteFinding {
     check: String,
-    severity: Severity,
+    severity: RemoteSeverity,
     message: String,
     advice: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum RemoteSeverity {
+    Error,
+    Warning,
+    #[serde(other)]
+    Harmless,
 }
 
 /// Checks the machine with a program that is there. Fails if it can't be a node.
@@ -270,9 +278,9 @@ async fn check(ssh: &Ssh, program: &str, say: &impl Fn(String) -> Result<()>) ->
     for finding in doctor.text.lines().filter_map(|line| serde_json::from_str::<RemoteFinding>(line).ok()) {
         let text = format!("{}: {}; {}", finding.check, finding.message, finding.advice);
         match finding.severity {
-            Severity::Error => errors.push(text),
-            Severity::Warning => say(format!("warning: {text}"))?,
-            Severity::Ok | Severity::Note => {}
+            RemoteSeverity::Error => errors.push(text),
+            RemoteSeverity::Warning => say(format!("warning: {text}"))?,
+            RemoteSeverity::Harmless => {}
         }
     }
     let reason = if errors.is_empty() { doctor.text } else { errors.join("\n") };
@@ -347,6 +355,7 @@ mod tests {
         }
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     #[allow(clippy::unwrap_used)]
     fn the_unit_raises_limits_of_the_kernel_and_lowers_none() {

@@ -47,6 +47,7 @@ fn commit_in(status: &str) -> Option<String> {
 mod tests {
     use super::*;
 
+    #[cfg(unix)]
     #[tokio::test]
     async fn no_program_of_a_repository_is_run() -> anyhow::Result<()> {
         let directory = tempfile::tempdir()?;

@@ -5,6 +5,7 @@ use serde::Serialize;
 use skep_client::{Client, rename_commands};
 use skep_model::docker::{LocalNodeState, SwarmInfo};
 
+use crate::platform;
 use crate::ui::human;
 use crate::ui::output::{self, line};
 use crate::ui::style::Tone;
@@ -110,11 +111,11 @@ fn field(name: &str, value: Option<impl ToString>) -> Result<()> {
 /// Prints the versions of the client and the daemon. The client's version is printed even if the daemon does not
 /// respond.
 pub(crate) async fn version(client: &Client, args: FormatArgs) -> Result<()> {
-    let version = skep_daemon::version();
+    let version = platform::version();
     let own = OwnVersion {
         version: version.version.to_string(),
         git_commit: version.commit.to_string(),
-        os: "linux",
+        os: if cfg!(target_os = "macos") { "darwin" } else { std::env::consts::OS },
         arch: architecture(),
         wire_version: version.wire_version.to_string(),
         disk_version: version.disk_version.to_string(),

@@ -4,8 +4,6 @@ mod disk;
 mod events;
 mod info;
 
-use std::os::fd::{AsFd as _, BorrowedFd};
-
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use http::StatusCode;
@@ -14,6 +12,7 @@ use skep_client::system::ObjectKind;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt;
 
+use crate::platform;
 use crate::ui::output;
 pub(crate) use events::{EventsArgs, events};
 pub(crate) use info::{FormatArgs, info, version};
@@ -74,8 +73,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 
 /// Forwards standard input and output to the node until it closes the connection.
 async fn forward_stdio(client: &Client) -> Result<()> {
-    let own = |fd: BorrowedFd<'_>| std::io::Result::Ok(File::from_std(fd.try_clone_to_owned()?.into()));
-    let (mut input, mut output) = (own(std::io::stdin().as_fd())?, own(std::io::stdout().as_fd())?);
+    let mut input = File::from_std(platform::duplicate(std::io::stdin())?);
+    let mut output = File::from_std(platform::duplicate(std::io::stdout())?);
     let (mut answers, mut requests) = tokio::io::split(client.connect().await?);
     tokio::spawn(async move {
         let copied = tokio::io::copy(&mut input, &mut requests).await;

@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
-use skep_image::Digest;
+use sha2::{Digest as _, Sha256};
+use skep_common::Hinted;
+
+use crate::platform::HAS_DAEMON;
 
 /// Size limit of a program in bytes, as on the nodes.
 const MAX_BYTES: u64 = 1 << 30;
@@ -26,6 +29,8 @@ pub(super) struct NewProgram {
 
 /// Reads the program from each file. Without a file: the program that runs.
 pub(super) fn read(files: &[PathBuf]) -> Result<Vec<NewProgram>> {
+    let hint = "name the archive of a release: --to skep-VERSION-linux-ARCHITECTURE.tar.gz";
+    ensure!(HAS_DAEMON || !files.is_empty(), Hinted::new("nodes can't run this program, which is only a client", hint));
     let own = [PathBuf::from("/proc/self/exe")];
     let files = if files.is_empty() { &own } else { files };
     files.iter().map(|file| program(file).with_context(|| format!("{} can't be used", file.display()))).collect()
@@ -38,7 +43,8 @@ fn program(path: &Path) -> Result<NewProgram> {
     }
     let architecture =
         architecture(&bytes).context("it is neither a skep program for Linux nor a .tar.gz of a release")?;
-    Ok(NewProgram { architecture, digest: Digest::of(&bytes).to_string(), bytes: bytes.into() })
+    let digest = format!("sha256:{}", hex::encode(Sha256::digest(&bytes)));
+    Ok(NewProgram { architecture, digest, bytes: bytes.into() })
 }
 
 fn unpack(archive: &[u8]) -> Result<Vec<u8>> {

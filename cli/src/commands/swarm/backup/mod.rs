@@ -2,6 +2,7 @@
 //! encrypts it, so that the password stays here.
 
 mod age;
+mod contents;
 mod volumes;
 
 use std::fs::File;
@@ -13,10 +14,10 @@ use futures::TryStreamExt as _;
 use skep_client::Client;
 use skep_client::swarm::MembershipExt as _;
 use skep_common::Hinted;
-use skep_daemon::backup::{Contents, read};
 use skep_model::recovery::{RepositoryAccess, SwarmRestoreRequest};
 use skep_model::swarm::{RestoreQuery, Restored};
 
+use self::contents::BackupSummary;
 use super::flags::AddressFlags;
 use crate::ui::bars::Bars;
 use crate::ui::output::{StandardOutput, line, note, warning};
@@ -120,10 +121,10 @@ fn read_file(path: &Path) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Decrypts a backup and checks it completely.
-fn open(file: &[u8], password: &str) -> Result<(Vec<u8>, Contents)> {
+/// Decrypts a backup, and checks it as far as this program can.
+fn open(file: &[u8], password: &str) -> Result<(Vec<u8>, Option<BackupSummary>)> {
     let backup = age::decrypt(file, password)?;
-    let contents = read(&backup)?;
+    let contents = contents::read(&backup)?;
     Ok((backup, contents))
 }
 
@@ -135,7 +136,9 @@ pub(super) async fn backup(client: &Client, args: Backup) -> Result<()> {
         let password = args.password.read(false)?;
         let (_, contents) =
             open(&read_file(&args.file)?, &password).with_context(|| args.file.display().to_string())?;
-        return show(&contents);
+        let hint = "check it on a node, or on another machine with Linux";
+        let unread = Hinted::new("the password is right, but only Skep for Linux can read the content", hint);
+        return contents.context(unread)?.lines.iter().try_for_each(line);
     }
     ensure!(
         !to_stream || !std::io::stdout().is_terminal(),
@@ -154,12 +157,14 @@ pub(super) async fn backup(client: &Client, args: Backup) -> Result<()> {
         write(&args.file, &encrypted, &password)?
     };
     drop(spinner);
-    note(format!(
-        "Saved the swarm with {} and {} ({}), and checked the backup.\nKeep it and its password outside of the swarm's nodes.",
-        human::count(contents.nodes.len() as u64, "node"),
-        human::count(contents.services.len() as u64, "service"),
-        human::decimal_size(encrypted.len() as f64),
-    ));
+    let size = human::decimal_size(encrypted.len() as f64);
+    let saved = match contents {
+        Some(BackupSummary { counts, .. }) => {
+            format!("Saved the swarm with {counts} ({size}), and checked the backup.")
+        }
+        None => format!("Saved the swarm ({size}). Only Skep for Linux can check the content of the backup."),
+    };
+    note(format!("{saved}\nKeep it and its password outside of the swarm's nodes."));
     Ok(())
 }
 
@@ -177,7 +182,7 @@ async fn download(client: &Client, bars: &Bars) -> Result<Vec<u8>> {
 }
 
 /// Replaces the file once the new content was read back and checked. Only its owner can read it.
-fn write(path: &Path, encrypted: &[u8], password: &str) -> Result<Contents> {
+fn write(path: &Path, encrypted: &[u8], password: &str) -> Result<Option<BackupSummary>> {
     // A link may lead to the disk for backups.
     let path = &if path.is_symlink() { link_target(path)? } else { path.to_owned() };
     if path.metadata().is_ok_and(|existing| !existing.is_file()) {
@@ -190,7 +195,7 @@ fn write(path: &Path, encrypted: &[u8], password: &str) -> Result<Contents> {
     file.write_all(encrypted).and_then(|()| file.as_file().sync_all()).with_context(failed)?;
     let (_, contents) = open(&read_file(file.path())?, password).context("the backup was not written correctly")?;
     file.persist(path).with_context(failed)?;
-    File::open(dir).and_then(|dir| dir.sync_all()).with_context(failed)?;
+    skep_common::file::sync_directory(dir).with_context(failed)?;
     Ok(contents)
 }
 
@@ -262,23 +267,5 @@ pub(super) async fn follow(client: &Client) -> Result<()> {
 fn require_one_stream(file: &Path, password: &Password) -> Result<()> {
     let both = file == Path::new(STREAM) && password.password_file.as_deref() == Some(Path::new(STREAM));
     ensure!(!both, "the backup and its password can't both come from standard input");
-    Ok(())
-}
-
-/// Prints what a backup contains, without secrets.
-fn show(contents: &Contents) -> Result<()> {
-    let Contents { header, swarm, nodes, services, networks, secrets, configs, .. } = contents;
-    line("The backup is complete.")?;
-    line(format!("Created:  {} by {}, Skep {}", header.created, header.created_by, header.version))?;
-    line(format!("Swarm:    {swarm}"))?;
-    let lists =
-        [("Nodes", nodes), ("Services", services), ("Networks", networks), ("Secrets", secrets), ("Configs", configs)];
-    for (kind, names) in lists {
-        line(format!(
-            "{:<9} {}",
-            format!("{kind}:"),
-            if names.is_empty() { "-".to_owned() } else { names.join(", ") }
-        ))?;
-    }
     Ok(())
 }
