@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::task::{self, Poll};
 use std::time::Duration;
@@ -18,6 +18,7 @@ use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, InvalidDnsNameError, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{self, ClientConfig, RootCertStore};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{Error, Result};
 
@@ -242,16 +243,17 @@ impl NodeAddress {
             Transport::Ssh(arguments, first) => {
                 let mut command = Command::new("ssh");
                 command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
-                let mut child = command.spawn().map_err(ConnectError::Ssh)?;
+                let mut child = command.kill_on_drop(cfg!(windows)).spawn().map_err(ConnectError::Ssh)?;
                 let (mut input, output) = (child.stdin.take(), child.stdout.take());
                 if let Some(input) = &mut input {
                     input.write_all(first.0.as_bytes()).await?;
                 }
                 // ssh exits when its standard input is closed.
-                tokio::spawn(async move { child.wait().await });
+                let waiting = tokio::spawn(async move { child.wait().await });
+                let _process = cfg!(windows).then(|| AbortOnDropHandle::new(waiting));
                 Box::new(tokio::io::join(
                     output.ok_or_else(|| io::Error::other("ssh has no output"))?,
-                    ChildInput(input),
+                    ChildInput { pipe: input, _process },
                 ))
             }
         })
@@ -259,22 +261,26 @@ impl NodeAddress {
 }
 
 /// Standard input of a child process. A shutdown closes it.
-struct ChildInput(Option<ChildStdin>);
+struct ChildInput {
+    pipe: Option<ChildStdin>,
+    /// Kills the process on Windows. A thread reads its output there, and the program can't end before that thread.
+    _process: Option<AbortOnDropHandle<io::Result<ExitStatus>>>,
+}
 
 impl AsyncWrite for ChildInput {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match &mut self.0 {
+        match &mut self.pipe {
             Some(input) => Pin::new(input).poll_write(cx, bytes),
             None => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<io::Result<()>> {
-        self.0.as_mut().map_or(Poll::Ready(Ok(())), |input| Pin::new(input).poll_flush(cx))
+        self.pipe.as_mut().map_or(Poll::Ready(Ok(())), |input| Pin::new(input).poll_flush(cx))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut task::Context<'_>) -> Poll<io::Result<()>> {
-        self.0 = None;
+        self.pipe = None;
         Poll::Ready(Ok(()))
     }
 }

@@ -211,7 +211,7 @@ impl NodeNamespaces {
 
 /// Removes `.` and `..` from an absolute path, without looking at the file system. `None` for a relative path.
 pub fn normalize(path: &Path) -> Option<PathBuf> {
-    if !path.is_absolute() {
+    if !path.has_root() {
         return None;
     }
     let mut normal = PathBuf::from("/");

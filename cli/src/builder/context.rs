@@ -136,15 +136,15 @@ mod tests {
     fn ignored_files_are_not_sent_except_the_dockerfile() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("sub")).unwrap();
-        for name in ["Dockerfile", "a", "b", "sub/c"] {
+        for name in ["Dockerfile", "a", "b", "sub/c", "sub/d"] {
             std::fs::write(dir.path().join(name), name).unwrap();
         }
-        std::fs::write(dir.path().join(".dockerignore"), "*\n!a\n").unwrap();
+        std::fs::write(dir.path().join(".dockerignore"), "*\r\n!a\r\n!sub/d\r\n").unwrap();
         let mut sent = Vec::new();
         write(dir.path().to_str().unwrap(), "Dockerfile", None, &mut sent).unwrap();
         let mut archive = tar::Archive::new(sent.as_slice());
         let names: Vec<String> =
             archive.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().display().to_string()).collect();
-        assert_eq!(names, [".dockerignore", "Dockerfile", "a"]);
+        assert_eq!(names, [".dockerignore", "Dockerfile", "a", "sub/d"]);
     }
 }

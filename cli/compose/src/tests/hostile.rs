@@ -6,13 +6,14 @@ use super::{Example, load};
 
 #[test]
 fn a_value_of_any_type_in_any_place_causes_no_panic() {
+    let source = if cfg!(windows) { "/srv" } else { "." };
     let valid = json!({
         "include": [{ "path": ["other.yaml"], "env_file": "web.env", "project_directory": "." }],
         "services": {
             "a": {
                 "extends": { "file": "other.yaml", "service": "b" }, "build": { "context": ".", "args": ["A=1"] },
                 "env_file": [{ "path": "web.env" }], "ports": ["80:80"], "secrets": ["s"], "depends_on": ["b"],
-                "volumes": [{ "type": "bind", "source": ".", "target": "/a", "consistency": "cached" }, "v:/v"], "networks": ["n"],
+                "volumes": [{ "type": "bind", "source": source, "target": "/a", "consistency": "cached" }, "v:/v"], "networks": ["n"],
                 "deploy": { "labels": ["a=b"] }, "extra_hosts": ["a:::1"], "ulimits": { "nofile": 1 },
                 "healthcheck": { "test": "true" }, "profiles": [],
             },

@@ -1,11 +1,16 @@
 //! Tests of whole projects, whose files are in a temporary directory.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout)]
 
+#[cfg(unix)]
 mod binds;
 mod hostile;
 mod keys;
+#[cfg(target_os = "linux")]
 mod page;
+#[cfg(target_os = "linux")]
 mod reference;
+#[cfg(windows)]
+mod windows;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,7 +33,7 @@ impl ProjectFiles for Disk {
 
 /// The user's variables.
 fn variables() -> BTreeMap<String, String> {
-    [("HOME", "/home/user"), ("TOWN", "Rome"), ("EMPTY", "")]
+    [(skep_common::path::HOME_VARIABLE, "/home/user"), ("TOWN", "Rome"), ("EMPTY", "")]
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .into()
 }
@@ -59,6 +64,7 @@ impl Example {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, content).unwrap();
             // Independent of the user's umask.
+            #[cfg(unix)]
             for below in path.ancestors().take_while(|below| *below != example.path()) {
                 set_mode(below, if below.is_dir() { 0o755 } else { 0o644 });
             }
@@ -76,10 +82,11 @@ impl Example {
 
     /// The message of the error, without the temporary directory.
     fn error(&self) -> String {
-        self.convert().unwrap_err().to_string().replace(&format!("{}/", self.path().display()), "")
+        self.convert().unwrap_err().to_string().replace(&self.path().join("").display().to_string(), "")
     }
 }
 
+#[cfg(unix)]
 fn set_mode(path: &Path, mode: u32) {
     fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode)).unwrap();
 }

@@ -159,15 +159,7 @@ mod tests {
 
     #[test]
     fn flags_are_converted_to_api_fields() {
-        let here = std::env::current_dir().unwrap();
         for (line, pointer, expected) in [
-            ("-v ./app:/app:ro img", "/HostConfig/Binds/0", json!(format!("{}/app:/app:ro", here.display()))),
-            ("-v .:/app img", "/HostConfig/Binds/0", json!(format!("{}:/app", here.display()))),
-            (
-                "--mount type=bind,src=../app,dst=/a img",
-                "/HostConfig/Mounts/0/Source",
-                json!(here.with_file_name("app")),
-            ),
             ("img sh -c x", "/Cmd", json!(["sh", "-c", "x"])),
             ("-it img", "/OpenStdin", json!(true)),
             ("-v data:/d -v /anon img", "/HostConfig/Binds", json!(["data:/d"])),
@@ -198,6 +190,23 @@ mod tests {
             assert_eq!(body(line).pointer(pointer), Some(&expected), "{line}");
         }
         assert_eq!(body("img").get("Healthcheck"), None);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn relative_sources_of_mounts_become_absolute() {
+        let here = std::env::current_dir().unwrap();
+        for (line, pointer, expected) in [
+            ("-v ./app:/app:ro img", "/HostConfig/Binds/0", json!(format!("{}/app:/app:ro", here.display()))),
+            ("-v .:/app img", "/HostConfig/Binds/0", json!(format!("{}:/app", here.display()))),
+            (
+                "--mount type=bind,src=../app,dst=/a img",
+                "/HostConfig/Mounts/0/Source",
+                json!(here.with_file_name("app")),
+            ),
+        ] {
+            assert_eq!(body(line).pointer(pointer), Some(&expected), "{line}");
+        }
     }
 
     #[test]
