@@ -13,7 +13,7 @@ use skep_client::{Certificates, NodeAddress};
 #[cfg(target_os = "linux")]
 use crate::flags::daemon::DaemonFlags;
 use crate::ui::{help, missing, output, style};
-use crate::{commands, platform, user_config};
+use crate::{commands, contexts, platform, user_config};
 
 /// Exit code for an invalid command line, the same as Docker's.
 const USAGE_ERROR: u8 = 125;
@@ -55,6 +55,11 @@ pub(crate) struct NodeArgs {
 }
 
 impl NodeArgs {
+    /// Whether a flag names the node.
+    pub(crate) fn is_given(&self) -> bool {
+        self.host.is_some() || self.context.is_some()
+    }
+
     /// The node's address, with the user's token.
     pub(crate) fn address(self) -> Result<NodeAddress> {
         let address = self.bare_address()?;
@@ -84,9 +89,8 @@ impl NodeArgs {
     /// The node's address, from the flags, the environment or the current context.
     fn bare_address(self) -> Result<NodeAddress> {
         let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let host =
-            self.host.or_else(|| if self.context.is_some() { None } else { commands::context::host_of_environment() });
-        let Some(host) = host else { return commands::context::address(self.context.as_deref()) };
+        let host = self.host.or_else(|| if self.context.is_some() { None } else { contexts::host_of_environment() });
+        let Some(host) = host else { return contexts::address(self.context.as_deref()) };
         let certificates = if self.tlsverify || set("DOCKER_TLS_VERIFY").is_some() {
             let directory = set("DOCKER_CERT_PATH").map_or_else(user_config::directory, |path| Ok(path.into()))?;
             let default = Certificates::in_directory(&directory);

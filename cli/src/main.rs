@@ -8,8 +8,10 @@ mod builder;
 mod command_line;
 mod commands;
 mod completion;
+mod contexts;
 mod credentials;
 mod flags;
+mod installer;
 mod platform;
 #[cfg(all(test, target_os = "linux"))]
 mod reference;
@@ -18,7 +20,7 @@ mod user_config;
 
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use skep_client::Client;
 
 use command_line::{Cli, Command};
@@ -116,12 +118,20 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Command::Shim => Ok(ExitCode::FAILURE),
         #[cfg(target_os = "linux")]
         Command::Tunnel { directory } => skep_tunnel::run(&directory).map(|()| ExitCode::SUCCESS),
+        // It needs no node, so a current context that this program can't use is no error.
+        Command::Swarm(commands::swarm::Command::Init(ref args)) if let Some(server) = &args.server => {
+            ensure!(!cli.node.is_given(), "the command names its server: remove --host and --context");
+            runtime()?.block_on(commands::swarm::init_server(server, args)).map(|()| ExitCode::SUCCESS)
+        }
         command => {
             let client = Client::new(cli.node.address()?).on_warning(ui::output::warning);
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(run_on_node(&client, command))
+            runtime()?.block_on(run_on_node(&client, command))
         }
     }
+}
+
+fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
 /// Runs a command that needs a node.

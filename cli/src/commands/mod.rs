@@ -1,5 +1,5 @@
-//! One module for each noun of the command line. A command uses the client, `ui` and `flags`, and never another
-//! command.
+//! One module for each noun of the command line. A command uses the client and the modules beside this one, and never
+//! another command.
 
 pub(crate) mod access;
 pub(crate) mod container;

@@ -83,6 +83,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("skep run -d --name db -v data:/data redis", "Run a container with a volume in the background"),
     ("skep images nginx", "List the images of one repository"),
     ("skep build -t registry.example.org/shop:1.2 .", "Build the Dockerfile in this directory"),
+    ("skep swarm init ssh://root@192.0.2.10", "Install Skep on a server, start a cluster there, and use it from here"),
     ("skep swarm init --advertise-addr 192.0.2.10", "Start a cluster with this node as its manager"),
     ("skep swarm join-token worker", "Print the command that joins a worker"),
     ("skep swarm join --token SWMTKN-1-... 192.0.2.10:2377", "Join the cluster of a manager"),

@@ -6,7 +6,7 @@ use crate::world::World;
 const COMMANDS: &str = "cli/src/commands/";
 
 /// These folders serve all commands.
-const SHARED: [&str; 3] = ["cli/src/builder/", "cli/src/ui/", "cli/src/flags/"];
+const SHARED: [&str; 4] = ["cli/src/builder/", "cli/src/installer/", "cli/src/ui/", "cli/src/flags/"];
 
 pub(super) fn check(world: &World) -> Vec<String> {
     let mut wrong = Vec::new();

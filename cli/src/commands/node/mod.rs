@@ -4,7 +4,6 @@ mod add;
 mod drain;
 mod list;
 mod pretty;
-mod ssh;
 mod update;
 
 use anyhow::Result;

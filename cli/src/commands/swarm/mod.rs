@@ -4,23 +4,29 @@ mod backup;
 mod backups;
 mod ca;
 mod flags;
+mod server;
+
+use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Subcommand, ValueEnum};
 use skep_client::Client;
 use skep_client::nodes::NodeExt as _;
 use skep_client::swarm::{Credential, MembershipExt as _, SwarmExt as _};
+use skep_common::Hinted;
 use skep_model::docker::{NodeSpecRoleEnum as Role, SwarmSpec};
 use skep_model::swarm::{InitRequest, JoinRequest, SwarmSettings};
 
+use crate::installer::{self, PreparedMachine, ProgramFlags};
 use crate::ui::output::line;
 use crate::ui::prompt;
 use flags::{AddressFlags, SettingFlags};
+use server::ServerAddress;
 
 /// Manage the swarm
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Initialize a swarm
+    /// Initialize a swarm, on this node or on a new server
     Init(Init),
     /// Join a swarm as a node and/or manager
     Join(Join),
@@ -77,6 +83,31 @@ pub(crate) struct Init {
     force_new_cluster: bool,
     #[command(flatten)]
     settings: SettingFlags,
+    #[command(flatten)]
+    program: ProgramFlags,
+    /// Install Skep on this server if it is missing, create the swarm there, and select a context for it
+    #[arg(value_name = "ssh://root@SERVER", value_parser = ServerAddress::parse)]
+    pub(crate) server: Option<ServerAddress>,
+}
+
+impl Init {
+    fn request(&self) -> Result<InitRequest> {
+        let AddressFlags { advertise_addr, availability, data_path_addr, listen_addr } = &self.addresses;
+        let mut spec = SwarmSpec::default();
+        self.settings.apply(&mut spec)?;
+        Ok(InitRequest {
+            listen_addr: listen_addr.clone(),
+            advertise_addr: Some(advertise_addr.clone()),
+            data_path_addr: Some(data_path_addr.clone()),
+            data_path_port: Some(self.data_path_port),
+            default_addr_pool: Some(self.default_addr_pool.clone()),
+            subnet_size: Some(self.default_addr_pool_mask_length),
+            force_new_cluster: Some(self.force_new_cluster),
+            auto_lock_managers: None,
+            availability: Some(availability.to_lowercase()),
+            spec: Some(spec),
+        })
+    }
 }
 
 /// Flags of `join`.
@@ -140,22 +171,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 }
 
 async fn init(client: &Client, args: Init) -> Result<()> {
-    let AddressFlags { advertise_addr, availability, data_path_addr, listen_addr } = args.addresses;
-    let mut spec = SwarmSpec::default();
-    args.settings.apply(&mut spec)?;
-    let own = args.settings.own()?;
-    let request = InitRequest {
-        listen_addr,
-        advertise_addr: Some(advertise_addr),
-        data_path_addr: Some(data_path_addr),
-        data_path_port: Some(args.data_path_port),
-        default_addr_pool: Some(args.default_addr_pool),
-        subnet_size: Some(args.default_addr_pool_mask_length),
-        force_new_cluster: Some(args.force_new_cluster),
-        auto_lock_managers: None,
-        availability: Some(availability.to_lowercase()),
-        spec: Some(spec),
-    };
+    ensure!(!args.program.is_given(), "--program and --release are for a server: add ssh://root@SERVER");
+    let (request, own) = (args.request()?, args.settings.own()?);
     let id = client.swarm().init(&request).await?;
     line(format!("Swarm initialized: current node ({id}) is now a manager.\n"))?;
     show_join_command(client, Role::WORKER).await?;
@@ -164,6 +181,40 @@ async fn init(client: &Client, args: Init) -> Result<()> {
         show_unlock_key(client, false).await?;
     }
     store(client, own).await
+}
+
+/// Runs `init` for a server. A second run does only what the first one has not completed.
+pub(crate) async fn init_server(server: &ServerAddress, args: &Init) -> Result<()> {
+    let (mut request, own) = (args.request()?, args.settings.own()?);
+    args.program.check()?;
+    let context = server.context()?;
+    let work = async {
+        let machine = PreparedMachine::new(&server.target, &server.ssh_options, &args.program, "").await?;
+        let client = &machine.client();
+        let membership = client.swarm().membership().await?;
+        if !membership.is_member() || args.force_new_cluster {
+            machine.check_once().await?;
+            // The daemon would refuse to choose among the public and the private address of a server.
+            let is_usable = machine.address().parse::<Ipv4Addr>().is_ok_and(|address| !address.is_loopback());
+            let is_chosen = !args.addresses.advertise_addr.is_empty() || args.addresses.listen_addr.is_some();
+            if is_usable && !is_chosen && !membership.is_member() {
+                request.advertise_addr = Some(machine.address().to_owned());
+            }
+            let id = client.swarm().init(&request).await?;
+            machine.say(&format!("the swarm is initialized, and this node ({id}) is its manager"))?;
+        } else {
+            let hint = "unlock it if it is locked, or let it leave that swarm: skep swarm leave, there";
+            let other = Hinted::new("the server is in a swarm already, and does not work as its manager", hint);
+            ensure!(membership.control_available == Some(true), other);
+            machine.say("is a manager already, so its swarm is kept; `skep swarm update` changes its settings")?;
+        }
+        if args.settings.locks_managers() {
+            show_unlock_key(client, false).await?;
+        }
+        store(client, own).await?;
+        server.select(&context).await
+    };
+    installer::interruptible(Box::pin(work)).await.with_context(|| server.target.clone())
 }
 
 async fn join(client: &Client, args: Join) -> Result<()> {

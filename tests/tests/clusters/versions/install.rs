@@ -1,5 +1,5 @@
-//! Installs Skep on a machine of the lab: with `skep node add` over ssh, with the installation script, and as a Debian
-//! package. `make test-install` does the same in a Debian with systemd.
+//! Installs Skep on a machine of the lab: with `skep swarm init` and `skep node add` over ssh, with the installation
+//! script, and as a Debian package. `make test-install` does the same in a Debian with systemd.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -73,6 +73,10 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
 
     let machine = format!("root@{}", cluster.lab.address(OUTSIDE)?);
 
+    a_laptop_makes_a_swarm_of_an_empty_server(&cluster, &release, &machine)?;
+    // The settings have the cgroup of the lab, and stay.
+    shell(&format!("sh {} --remove --yes && rm -r /var/lib/skep", release.path("dist/install.sh").display()))?;
+
     // A machine without Skep becomes a node, and the same command again changes nothing.
     let add = |options: &[&str]| -> Result<Command> {
         let mut add = cluster.lab.exec("n1", "skep")?;
@@ -139,6 +143,44 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
     dpkg("--purge skep")?;
     nothing_is_left(&shell)?;
     cluster.down()
+}
+
+/// The node n1 stands for the laptop.
+fn a_laptop_makes_a_swarm_of_an_empty_server(cluster: &Cluster, release: &Release, machine: &str) -> Result<()> {
+    // A context has no options for ssh, and ssh reads no variable for the path of its settings.
+    let (bin, key) = (release.path("bin"), release.path("user"));
+    let options = "-o Compression=no -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=ERROR";
+    let ssh = format!("#!/bin/sh\nPATH=${{PATH#*:}}\nexec ssh -i {} {options} \"$@\"\n", key.display());
+    std::fs::create_dir(&bin)?;
+    std::fs::write(bin.join("ssh"), ssh)?;
+    std::fs::set_permissions(bin.join("ssh"), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    let (skep, settings) = (program("skep")?, release.path("docker"));
+    let laptop = |words: &str| {
+        let prepare = format!("unset SKEP_HOST DOCKER_HOST; PATH={}:$PATH", bin.display());
+        let script = format!("{prepare}; DOCKER_CONFIG={} {} {words}", settings.display(), skep.display());
+        succeeds(cluster.lab.exec("n1", "sh")?.args(["-c", &script]))
+    };
+    let init = |from: &str| format!("swarm init ssh://{machine} --release {}", release.path(from).display());
+
+    let archive = format!("skep-{}-linux-{}.tar.gz", env!("CARGO_PKG_VERSION"), std::env::consts::ARCH);
+    std::fs::create_dir(release.path("damaged"))?;
+    std::fs::copy(release.path("dist/SHA256SUMS"), release.path("damaged/SHA256SUMS"))?;
+    std::fs::write(release.path("damaged").join(archive), "other bytes")?;
+    let said = laptop(&format!("{}; [ $? = 1 ]", init("damaged")))?;
+    ensure!(said.contains("has another checksum"), "{said}");
+
+    // The daemon refuses the flag after the installation. The next run continues there.
+    let said = laptop(&format!("{} --advertise-addr nothing0; [ $? = 1 ]", init("dist")))?;
+    ensure!(said.contains("installing the release") && said.contains("nothing0"), "{said}");
+    ensure!(laptop("context show")?.trim() == "default");
+    let said = laptop(&format!("{} --task-history-limit 7", init("dist")))?;
+    ensure!(said.contains("the swarm is initialized") && !said.contains("installing"), "{said}");
+    let said = laptop(&init("dist"))?;
+    ensure!(said.contains("is a manager already") && said.contains("is selected"), "{said}");
+    let format = "{{.Name}} {{.Swarm.Cluster.Spec.Orchestration.TaskHistoryRetentionLimit}}";
+    let said = laptop(&format!("info --format '{format}'"))?;
+    ensure!(said.trim() == "outside 7", "{said}");
+    Ok(())
 }
 
 /// No file, process, link or table of Skep is on the machine.

@@ -1,23 +1,24 @@
 //! Runs commands on another machine with the system's `ssh` program. All commands to one machine share a connection, so
-//! that a password is asked for only once.
+//! that a password is asked for only once. The `ssh` of Windows can't do that, and connects for each command.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use skep_client::{NodeAddress, Secret};
 use skep_common::Hinted;
-use tokio::io::{AsyncWriteExt, copy};
+use tokio::io::{AsyncRead, AsyncWriteExt, copy};
 use tokio::process::{Child, Command};
 
+use crate::platform::SSH_SHARES_CONNECTIONS;
 use crate::ui::prompt;
 
 /// How long a connection may take. Long, because ssh may ask for a password meanwhile.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a command may take, except for a copy.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a copy of the program may take: 32 MB through a slow line.
+/// How long a copy or a download of the program may take: 32 MB through a slow line.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 /// Interval between checks for the connection's socket.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,14 +26,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Options after those of the user, whose values have precedence: a machine that does not answer is noticed.
 const OPTIONS: [&str; 3] = ["ConnectTimeout=15", "ServerAliveInterval=15", "Compression=yes"];
 
+const NO_SSH: &str = "ssh can't be run; install the client of OpenSSH";
+
 /// A connection to another machine. It is closed when this is dropped.
 pub(super) struct Ssh {
     target: String,
     /// Options of each command.
     options: Vec<String>,
-    /// The ssh process that owns the shared connection.
-    master: Child,
-    directory: tempfile::TempDir,
+    /// The ssh process that owns the shared connection, and the directory of its socket.
+    shared: Option<(Child, tempfile::TempDir)>,
     root: Root,
 }
 
@@ -81,33 +83,39 @@ impl Root {
 impl Ssh {
     /// Connects to `target`, as it is written for `ssh`.
     pub(super) async fn connect(target: &str, options: &[String]) -> Result<Self> {
-        let directory = tempfile::Builder::new().prefix("skep-ssh").tempdir()?;
-        let options: Vec<String> = options.iter().flat_map(|option| ["-o".to_owned(), option.clone()]).collect();
-        let errors = directory.path().join("errors");
-        let mut command = Command::new("ssh");
-        command.args(&options).args(OPTIONS.iter().flat_map(|option| ["-o", option]));
-        command.args(["-N", "-T", "-o", "ControlMaster=yes", "-o", "ControlPersist=no", "-o"]);
-        command.arg(control_path(directory.path())).args(["--", target]);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(std::fs::File::create(&errors)?).kill_on_drop(true);
-        let master = command.spawn().context("ssh can't be run; install the package openssh-client")?;
-        let mut ssh = Self { target: target.to_owned(), options, master, directory, root: Root::User };
-        let socket = ssh.directory.path().join("control");
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, async {
-            while !socket.exists() {
-                if let Some(status) = ssh.master.try_wait()? {
-                    let said = std::fs::read_to_string(&errors).unwrap_or_default();
-                    let said = said.trim().to_owned();
-                    if let Some(hint) = hint(&said, target) {
-                        return Err(Hinted::new(said, hint).into());
-                    }
-                    bail!("{}", if said.is_empty() { format!("ssh ended with {status}") } else { said });
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            Ok(())
-        });
-        connected.await.with_context(|| format!("no connection within {} s", CONNECT_TIMEOUT.as_secs()))??;
+        let options = options.iter().map(String::as_str).chain(OPTIONS);
+        let options = options.flat_map(|option| ["-o".to_owned(), option.to_owned()]).collect();
+        let mut ssh = Self { target: target.to_owned(), options, shared: None, root: Root::User };
+        if SSH_SHARES_CONNECTIONS {
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, ssh.share_connection()).await;
+            connected.with_context(|| format!("no connection within {} s", CONNECT_TIMEOUT.as_secs()))??;
+        } else if let ScriptOutput { is_success: false, text } = ssh.output("true").await? {
+            return Err(refusal(text, target));
+        }
         Ok(ssh)
+    }
+
+    /// Starts the process whose connection all further commands use.
+    async fn share_connection(&mut self) -> Result<()> {
+        let directory = tempfile::Builder::new().prefix("skep-ssh").tempdir()?;
+        let (socket, errors) = (directory.path().join("control"), directory.path().join("errors"));
+        self.options.extend(["-o".to_owned(), format!("ControlPath={}", socket.display())]);
+        let mut command = Command::new("ssh");
+        command.args(&self.options).args(["-N", "-T", "-o", "ControlMaster=yes", "-o", "ControlPersist=no"]);
+        command.args(["--", &self.target]).stdin(Stdio::null()).stdout(Stdio::null());
+        let mut master = command.stderr(std::fs::File::create(&errors)?).kill_on_drop(true).spawn().context(NO_SSH)?;
+        while !socket.exists() {
+            if let Some(status) = master.try_wait()? {
+                let said = std::fs::read_to_string(&errors).unwrap_or_default().trim().to_owned();
+                return Err(refusal(
+                    if said.is_empty() { format!("ssh ended with {status}") } else { said },
+                    &self.target,
+                ));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.shared = Some((master, directory));
+        Ok(())
     }
 
     /// Runs all further commands as root. Asks for a password if `sudo` needs one.
@@ -139,10 +147,9 @@ impl Ssh {
     fn arguments(&self, script: &str) -> Vec<String> {
         let sudo = self.root.prefix();
         let mut arguments = self.options.clone();
-        arguments.extend(["-T", "-o", "ControlMaster=no", "-o"].map(str::to_owned));
-        arguments.extend([control_path(self.directory.path()), "--".to_owned(), self.target.clone()]);
+        arguments.extend(["-T", "-o", "ControlMaster=no", "--", &self.target].map(str::to_owned));
         // Quote the script for the user's login shell, which need not be `sh`.
-        arguments.push(format!("{sudo}sh -c '{}'", script.replace('\'', r"'\''")));
+        arguments.push(format!("{sudo}sh -c {}", quoted(script)));
         arguments
     }
 
@@ -157,7 +164,7 @@ impl Ssh {
     pub(super) async fn output(&self, script: &str) -> Result<ScriptOutput> {
         let mut command = Command::new("ssh");
         command.args(self.arguments(script)).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.kill_on_drop(true).spawn()?;
+        let mut child = command.kill_on_drop(true).spawn().context(NO_SSH)?;
         if let Some(mut input) = child.stdin.take() {
             // If the command has exited, its own error is more useful than this write error.
             let _ended = input.write_all(self.root.input().0.as_bytes()).await;
@@ -172,7 +179,7 @@ impl Ssh {
 
     /// Copies a file, and makes it executable. Another program at that path continues to run.
     pub(super) async fn copy(&self, file: &Path, to: &str) -> Result<()> {
-        let mut source = tokio::fs::File::open(file).await.with_context(|| file.display().to_string())?;
+        let source = tokio::fs::File::open(file).await.with_context(|| file.display().to_string())?;
         let size = source.metadata().await?.len();
         // A broken connection also ends the input, so the size shows whether all of it has arrived.
         let script = format!(
@@ -180,8 +187,13 @@ impl Ssh {
              {{ rm -f {to}.part; echo \"the copy of the program is incomplete\" >&2; exit 1; }}; \
              chmod 755 {to}.part; mv -f {to}.part {to}"
         );
+        self.feed(&script, source).await
+    }
+
+    /// Runs a shell script that reads `source`, and may take long. Fails with its standard error.
+    pub(super) async fn feed(&self, script: &str, mut source: impl AsyncRead + Unpin) -> Result<()> {
         let mut command = Command::new("ssh");
-        command.args(self.arguments(&script)).stdin(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        command.args(self.arguments(script)).stdin(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn()?;
         let mut input = child.stdin.take().context("no standard input")?;
         let first = self.root.input();
@@ -196,7 +208,7 @@ impl Ssh {
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
             Ok(sent.and(closed)?)
         });
-        copied.await.with_context(|| format!("{} was not copied within 15 minutes", file.display()))?
+        copied.await.context("the program has not arrived within 15 minutes")?
     }
 
     /// The Engine API of the machine's daemon, through this connection.
@@ -206,19 +218,19 @@ impl Ssh {
     }
 }
 
-/// The hint for a common error of `ssh`.
-fn hint(said: &str, target: &str) -> Option<String> {
-    if said.contains("Host key verification failed") {
-        // Without a terminal, ssh can't ask whether the key of a new machine is right.
-        Some(format!("connect once with `ssh {target}` to accept the machine's key"))
-    } else if said.contains("Permission denied") {
-        Some(format!("let the machine accept your key: ssh-copy-id {target}"))
-    } else {
-        None
-    }
+/// A text as one word for a shell.
+pub(super) fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-fn control_path(directory: &Path) -> String {
-    let socket: PathBuf = directory.join("control");
-    format!("ControlPath={}", socket.display())
+/// The error of `ssh`, with a hint if it is a common one.
+fn refusal(said: String, target: &str) -> anyhow::Error {
+    if said.contains("Host key verification failed") {
+        // Without a terminal, ssh can't ask whether the key of a new machine is right.
+        Hinted::new(said, format!("connect once with `ssh {target}` to accept the machine's key")).into()
+    } else if said.contains("Permission denied") {
+        Hinted::new(said, format!("let the machine accept your key: ssh-copy-id {target}")).into()
+    } else {
+        anyhow!(said)
+    }
 }

@@ -1,0 +1,109 @@
+//! The server of `skep swarm init ssh://root@SERVER`, and the context that is stored for it.
+
+use anyhow::{Context as _, Result, ensure};
+use skep_client::{Client, NodeAddress};
+use skep_common::Hinted;
+
+use crate::contexts;
+use crate::ui::output::{line, warning};
+
+/// A checked `ssh://[USER@]HOST[:PORT]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ServerAddress {
+    url: String,
+    /// `USER@HOST`, as for `ssh`.
+    pub(super) target: String,
+    pub(super) ssh_options: Vec<String>,
+    /// The name of a new context.
+    name: String,
+}
+
+/// The context for a server.
+pub(super) struct ServerContext {
+    name: String,
+    exists: bool,
+}
+
+impl ServerAddress {
+    pub(super) fn parse(text: &str) -> Result<Self> {
+        Self::parts(text.trim_end_matches('/'))
+            .context("write it like ssh://root@203.0.113.5 or ssh://root@server:2222")
+    }
+
+    fn parts(url: &str) -> Option<Self> {
+        let authority = url.strip_prefix("ssh://")?;
+        let (user, place) = authority.split_at(authority.find('@').map_or(0, |at| at + 1));
+        let (host, port) = match place.rsplit_once(':').filter(|_| !place.ends_with(']')) {
+            Some((host, port)) => (host, Some(port.parse::<u16>().ok()?)),
+            None => (place, None),
+        };
+        let host = host.trim_matches(['[', ']']);
+        let is_plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "._-:".contains(c));
+        if host.is_empty() || !is_plain(host) || !is_plain(user.trim_end_matches('@')) || user == "@" {
+            return None;
+        }
+        NodeAddress::parse(url, None).ok()?;
+        let name = place.replace(['[', ']'], "").replace(':', "-");
+        let is_valid = name.len() > 1 && name.starts_with(char::is_alphanumeric) && name != contexts::DEFAULT;
+        Some(Self {
+            url: url.to_owned(),
+            target: format!("{user}{host}"),
+            ssh_options: port.iter().map(|port| format!("Port={port}")).collect(),
+            name: if is_valid { name } else { format!("ssh-{name}") },
+        })
+    }
+
+    /// The context that has this address, or else a new one. Fails if its name is in use.
+    pub(super) fn context(&self) -> Result<ServerContext> {
+        let (Self { url, name, .. }, all) = (self, contexts::all()?);
+        if let Some(found) = all.iter().find(|it| it.host() == url && it.name != contexts::DEFAULT) {
+            return Ok(ServerContext { name: found.name.clone(), exists: true });
+        }
+        let hint = format!("remove it, or choose a name first: skep context create NAME --docker host={url}");
+        let in_use = Hinted::new(format!("context {name:?} has another address"), hint);
+        ensure!(all.iter().all(|it| it.name != *name), in_use);
+        Ok(ServerContext { name: name.clone(), exists: false })
+    }
+
+    /// Stores the context and makes it the current one, if it works.
+    pub(super) async fn select(&self, ServerContext { name, exists }: &ServerContext) -> Result<()> {
+        // The installation may use `sudo`, and a context does not.
+        Client::new(NodeAddress::parse(&self.url, None)?).system().version().await.with_context(|| {
+            let hint = "repeat this command as root, or with a user of the group docker";
+            Hinted::new("the swarm exists, but this user can't reach its daemon", hint)
+        })?;
+        if !exists {
+            contexts::create(name, "", &format!("host={}", self.url))?;
+        }
+        contexts::choose(name)?;
+        line(format!("The context {name} is selected, also for `docker`. Next: skep stack deploy NAME"))?;
+        if contexts::current()? != *name {
+            warning("SKEP_HOST, DOCKER_HOST or DOCKER_CONTEXT selects another node: unset it");
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_address_of_a_server_is_parsed_or_refused() -> Result<()> {
+        for (text, target, options, name) in [
+            ("ssh://root@192.0.2.1", "root@192.0.2.1", "", "192.0.2.1"),
+            ("ssh://shop.example.com:2222/", "shop.example.com", "Port=2222", "shop.example.com-2222"),
+            ("ssh://ann@[2001:db8::1]", "ann@2001:db8::1", "", "2001-db8--1"),
+            ("ssh://[::1]:22", "::1", "Port=22", "ssh---1-22"),
+            ("ssh://default", "default", "", "ssh-default"),
+        ] {
+            let server = ServerAddress::parse(text)?;
+            assert_eq!((&*server.target, &*server.ssh_options.concat(), &*server.name), (target, options, name));
+        }
+        for text in ["root@h", "tcp://h", "ssh://", "ssh://@h", "ssh://a:b@h", "ssh://h:x", "ssh://h/s", "ssh://h,ca=x"]
+        {
+            assert!(ServerAddress::parse(text).is_err(), "{text}");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,194 @@
+//! Contexts: names for nodes. The files are shared with the `docker` command.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use skep_client::{Certificates, DEFAULT_HOST, NodeAddress};
+use skep_common::Hinted;
+
+use crate::flags::input;
+use crate::user_config::{self, UserConfig};
+
+/// The context that is used if the user has selected none.
+pub(crate) const DEFAULT: &str = "default";
+
+/// The content of a context's `meta.json`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct ContextFile {
+    pub(crate) name: String,
+    metadata: Option<Metadata>,
+    endpoints: Endpoints,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Metadata {
+    #[serde(rename = "Description", skip_serializing_if = "Option::is_none")]
+    description: Option<String>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Endpoints {
+    docker: DockerEndpoint,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct DockerEndpoint {
+    #[serde(rename = "Host", default)]
+    host: String,
+    /// Only for `docker`: Skep always verifies the node.
+    #[serde(rename = "SkipTLSVerify", skip_serializing_if = "Option::is_none")]
+    skip_tls_verify: Option<bool>,
+}
+
+impl ContextFile {
+    pub(crate) fn description(&self) -> Option<&String> {
+        self.metadata.as_ref()?.description.as_ref()
+    }
+
+    /// The address of the node.
+    pub(crate) fn host(&self) -> &String {
+        &self.endpoints.docker.host
+    }
+
+    /// The default context, which has no file.
+    fn of_environment() -> Self {
+        let host = host_of_environment().unwrap_or_else(|| DEFAULT_HOST.to_owned());
+        let endpoints = Endpoints { docker: DockerEndpoint { host, skip_tls_verify: None } };
+        Self { name: DEFAULT.to_owned(), metadata: Some(Metadata::default()), endpoints }
+    }
+}
+
+/// The directories of a context.
+struct Directories {
+    meta: PathBuf,
+    tls: PathBuf,
+}
+
+impl Directories {
+    fn of(name: &str) -> Result<Self> {
+        let id = hex::encode(Sha256::digest(name));
+        let contexts = user_config::directory()?.join("contexts");
+        Ok(Self { meta: contexts.join("meta").join(&id), tls: contexts.join("tls").join(&id) })
+    }
+
+    fn certificates(&self) -> Certificates {
+        Certificates::in_directory(&self.tls.join("docker"))
+    }
+}
+
+/// Reads a context: as a [`ContextFile`], or with all fields for `inspect`.
+pub(crate) fn read<T: DeserializeOwned>(name: &str) -> Result<T> {
+    if name == DEFAULT {
+        return Ok(serde_json::from_value(serde_json::to_value(ContextFile::of_environment())?)?);
+    }
+    user_config::read_json(&Directories::of(name)?.meta.join("meta.json"))?.with_context(|| {
+        Hinted::new(format!("context {name:?} does not exist"), "`skep context ls` lists the contexts")
+    })
+}
+
+/// The node's address from the environment, which has precedence over the current context.
+pub(crate) fn host_of_environment() -> Option<String> {
+    let mut hosts = ["SKEP_HOST", "DOCKER_HOST"].into_iter().filter_map(|name| std::env::var(name).ok());
+    hosts.find(|host| !host.is_empty())
+}
+
+/// The current context, from the environment or the user's settings.
+pub(crate) fn current() -> Result<String> {
+    if host_of_environment().is_some() {
+        return Ok(DEFAULT.to_owned());
+    }
+    let chosen = match std::env::var("DOCKER_CONTEXT") {
+        Ok(name) => name,
+        Err(_) => UserConfig::read()?.current_context().to_owned(),
+    };
+    Ok(if chosen.is_empty() { DEFAULT.to_owned() } else { chosen })
+}
+
+/// The address of a context; `None`: of the current one.
+pub(crate) fn address(name: Option<&str>) -> Result<NodeAddress> {
+    let name = name.map_or_else(current, |name| Ok(name.to_owned()))?;
+    let context: ContextFile = read(&name)?;
+    let certificates = Some(Directories::of(&name)?.certificates()).filter(|files| files.authority.exists());
+    NodeAddress::parse(&context.endpoints.docker.host, certificates).with_context(|| format!("context {name}"))
+}
+
+/// All contexts, in the order of their names.
+pub(crate) fn all() -> Result<Vec<ContextFile>> {
+    let mut contexts = vec![ContextFile::of_environment()];
+    for entry in std::fs::read_dir(user_config::directory()?.join("contexts/meta")).into_iter().flatten() {
+        contexts.extend(user_config::read_json::<ContextFile>(&entry?.path().join("meta.json"))?);
+    }
+    contexts.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(contexts)
+}
+
+/// Makes a context the current one.
+pub(crate) fn choose(name: &str) -> Result<()> {
+    let mut settings = UserConfig::read()?;
+    settings.set_current_context(if name == DEFAULT { "" } else { name });
+    settings.write()
+}
+
+/// Stores a new context. `docker`: `host=ADDRESS`, and for TLS `,ca=FILE,cert=FILE,key=FILE`.
+pub(crate) fn create(name: &str, description: &str, docker: &str) -> Result<()> {
+    let valid = |b: u8| b.is_ascii_alphanumeric() || b"_.+-".contains(&b);
+    ensure!(
+        name.len() > 1 && name.bytes().all(valid) && name.as_bytes()[0].is_ascii_alphanumeric() && name != DEFAULT,
+        "invalid name {name:?}: use letters, digits, and after the first one also _ . + -"
+    );
+    let directories = Directories::of(name)?;
+    ensure!(!directories.meta.exists(), Hinted::new(format!("context {name:?} already exists"), "remove it first"));
+    let (mut host, mut ca, mut cert, mut key) = ("", None, None, None);
+    for option in docker.split(',') {
+        match option.split_once('=') {
+            Some(("host", value)) => host = value,
+            Some(("ca", file)) => ca = Some(file),
+            Some(("cert", file)) => cert = Some(file),
+            Some(("key", file)) => key = Some(file),
+            _ => bail!("unknown option {option:?}: use host=, ca=, cert= and key="),
+        }
+    }
+    NodeAddress::parse(host, None)?;
+    match (ca, cert, key) {
+        (None, None, None) => {}
+        (Some(ca), Some(cert), Some(key)) => {
+            let read = |path: &str| input::read(path).with_context(|| format!("{path} can't be read"));
+            let to = directories.certificates();
+            for (path, content) in [(to.authority, read(ca)?), (to.certificate, read(cert)?), (to.key, read(key)?)] {
+                user_config::write(&path, &content)?;
+            }
+        }
+        _ => bail!("TLS needs all three options: ca=, cert= and key="),
+    }
+    let context = ContextFile {
+        name: name.to_owned(),
+        metadata: Some(Metadata { description: Some(description.to_owned()) }),
+        endpoints: Endpoints { docker: DockerEndpoint { host: host.to_owned(), skip_tls_verify: Some(false) } },
+    };
+    user_config::write_json(&directories.meta.join("meta.json"), &context)
+}
+
+/// Removes a context. `force`: even the current one.
+pub(crate) fn remove(name: &str, force: bool) -> Result<()> {
+    ensure!(name != DEFAULT, "context \"default\" cannot be removed");
+    read::<ContextFile>(name)?;
+    if current()? == name {
+        ensure!(force, "context {name:?} is in use: select another one with skep context use, or give --force");
+        choose(DEFAULT)?;
+    }
+    let Directories { meta, tls } = Directories::of(name)?;
+    for directory in [meta, tls] {
+        match std::fs::remove_dir_all(&directory) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(error).with_context(|| format!("{} can't be removed", directory.display()));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
