@@ -6,6 +6,9 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package as CargoPackage, TargetKind};
 
+/// The condition of dependencies that only Linux has.
+pub(crate) const LINUX: &str = r#"cfg(target_os = "linux")"#;
+
 /// A text file of the repository.
 #[derive(Debug, Clone)]
 pub(crate) struct TextFile {
@@ -24,6 +27,8 @@ pub(crate) struct Crate {
     pub(crate) dir: String,
     /// Direct dependencies that the product has, without those of tests and build scripts.
     pub(crate) dependencies: Vec<String>,
+    /// Those of the dependencies that it has only on Linux.
+    pub(crate) linux_dependencies: Vec<String>,
     /// Direct dependencies of tests.
     pub(crate) dev_dependencies: Vec<String>,
     /// Source files of its libraries and programs, relative to the root.
@@ -96,11 +101,15 @@ fn one_crate(metadata: &Metadata, package: &CargoPackage) -> Crate {
         let chosen = package.dependencies.iter().filter(move |d| d.kind == kind);
         chosen.map(|d| d.name.clone()).collect()
     };
+    let for_linux = package.dependencies.iter().filter(|d| {
+        d.kind == DependencyKind::Normal && d.target.as_ref().is_some_and(|target| target.to_string() == LINUX)
+    });
     let is_root = |kinds: &[TargetKind]| kinds.iter().any(|k| matches!(k, TargetKind::Lib | TargetKind::Bin));
     Crate {
         name: package.name.to_string(),
         dir: package.manifest_path.parent().map(relative).unwrap_or_default(),
         dependencies: of_kind(DependencyKind::Normal),
+        linux_dependencies: for_linux.map(|d| d.name.clone()).collect(),
         dev_dependencies: of_kind(DependencyKind::Development),
         roots: package.targets.iter().filter(|t| is_root(&t.kind)).map(|t| relative(&t.src_path)).collect(),
     }

@@ -2,6 +2,7 @@
 
 mod architecture;
 mod arrows;
+mod client;
 mod commands;
 mod cycles;
 mod docs;
@@ -29,6 +30,7 @@ pub(crate) struct Findings {
 pub(crate) fn check(world: &World) -> Findings {
     let mut errors = Vec::new();
     errors.extend(arrows::check(world));
+    errors.extend(client::check(world));
     errors.extend(commands::check(world));
     errors.extend(cycles::check(world));
     errors.extend(layers::check(world));
