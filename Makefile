@@ -138,6 +138,14 @@ test-programs: setup-test compile-tests ## run Ansible, testcontainers, buildx a
 	@$(SETUP) programs
 	$(CLUSTER_TESTS) tools:: -- --include-ignored --nocapture
 
+test-windows: setup-build $(if $(PROGRAMS),,build) ## test the client for Windows with Wine and a lab; PROGRAMS: a directory with skep and whoami.tar (root)
+	@$(SETUP) windows
+	@CARGO="$(CARGO)" tests/windows/run.sh "$(or $(PROGRAMS),target)"
+
+check-macos: setup-build ## check that the client for macOS compiles, without linking it
+	@$(SETUP) macos
+	@$(SCRIPT)/client.sh check aarch64-apple-darwin
+
 fuzz: setup-build ## fuzz each parser for SECONDS=300; TARGETS="dns compose" selects some
 	@$(SETUP) packages g++
 	@$(SCRIPT)/fuzz.sh $(SECONDS) $(TARGETS)

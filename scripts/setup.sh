@@ -9,6 +9,8 @@
 #   setup.sh programs           the larger clients of `make test-programs`
 #   setup.sh bench              load generators, peers, and the applications whose releases are measured
 #   setup.sh release            tools for packages, and a compiler for the other architecture
+#   setup.sh windows            a linker for Windows, Rust's library for it, and Wine
+#   setup.sh macos              Rust's library for macOS
 #   setup.sh packages NAME...   these Debian packages
 #   setup.sh run TOOL ARG...    runs a tool of crates.io; compiles it into target/tools if it is not on the PATH
 # shellcheck source=scripts/common.sh
@@ -145,6 +147,21 @@ setup_release() {
         x86_64) packages binutils git jq rpm gcc-aarch64-linux-gnu libc6-dev-arm64-cross ;;
         *) packages binutils git jq rpm gcc-x86-64-linux-gnu libc6-dev-amd64-cross ;;
     esac
+}
+
+setup_windows() {
+    packages busybox-static gcc-mingw-w64-x86-64-win32 wine wine64
+    rust_library x86_64-pc-windows-gnu
+}
+
+setup_macos() {
+    rust_library aarch64-apple-darwin
+}
+
+# Rust's standard library for the target $1. rustup is beside cargo, whose directory may not be on the PATH yet.
+rust_library() {
+    PATH=$(dirname "$(command -v "$cargo")"):$PATH
+    [ -d "$(rustc --print target-libdir --target "$1")" ] || rustup target add "$1"
 }
 
 # Runs a tool that Debian has no package of. $1: the name of its crate and program.
@@ -347,7 +364,8 @@ unpack() {
 }
 
 case ${1:-} in
-    build | test | long | install | programs | bench | release) "setup_$1" ;;
+    build | test | long | install | programs | bench | release | windows | macos) "setup_$1" ;;
     packages | run) "$@" ;;
-    *) fail "usage: scripts/setup.sh build | test | long | install | programs | bench | release | packages NAME... | run TOOL ARG..." ;;
+    *) fail "usage: scripts/setup.sh build | test | long | install | programs | bench | release | windows | macos" \
+        "       scripts/setup.sh packages NAME... | run TOOL ARG..." ;;
 esac
