@@ -68,6 +68,25 @@ jobs:
       # Root, because the tests make namespaces and containers.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" make test-full
 
+  clients:
+    name: Client for ${{ matrix.target }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {system: macos-15, target: aarch64-apple-darwin}
+          - {system: windows-2025, target: x86_64-pc-windows-msvc}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 60
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install && npm ci --prefix web
+      - run: scripts/client.sh test ${{ matrix.target }}
+      - run: cargo run --locked -p skep --target ${{ matrix.target }} -- --version
+
   packages:
     name: Packages and scripts
     runs-on: ubuntu-24.04
@@ -78,5 +97,5 @@ jobs:
       - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates curl git make shellcheck
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$PWD"
-      - run: shellcheck --external-sources scripts/*.sh deploy/release/*.sh deploy/release/post* deploy/release/prerm tests/install/*.sh tests/migrate/*.sh
+      - run: shellcheck --external-sources scripts/*.sh deploy/release/*.sh deploy/release/post* deploy/release/prerm tests/install/*.sh tests/migrate/*.sh tests/windows/*.sh
       - run: make release PROFILE=dev

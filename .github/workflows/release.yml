@@ -8,8 +8,37 @@ on:
 permissions:
   contents: read
 
+env:
+  RELEASES: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
+
 jobs:
+  clients:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {system: macos-15, target: aarch64-apple-darwin}
+          - {system: windows-2025, target: x86_64-pc-windows-msvc}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 60
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install && npm ci --prefix web
+      - run: scripts/client.sh test ${{ matrix.target }}
+      - run: SKEP_COMMIT=${GITHUB_SHA:0:12} SKEP_RELEASE_ADDRESS=$RELEASES cargo build --locked --release -p skep --target ${{ matrix.target }}
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.target }}
+          path: |
+            target/${{ matrix.target }}/release/skep
+            target/${{ matrix.target }}/release/skep.exe
+          if-no-files-found: error
+
   build:
+    needs: clients
     runs-on: ubuntu-24.04
     # Its package sources also have the C libraries for the other architecture.
     container: debian:bookworm
@@ -20,7 +49,10 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - name: Compare the tag with the version
         run: grep --quiet --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - run: make release RELEASES="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
+      - uses: actions/download-artifact@v4
+        with:
+          path: target/clients
+      - run: make release CLIENTS=target/clients
       - uses: actions/upload-artifact@v4
         with:
           name: release

@@ -9,9 +9,12 @@ target=$1 parts=$(realpath "$2")
 cd "$(dirname "$0")/../.."
 
 # The Debian packages of the C libraries that are linked into the program, with their licences.
-c_libraries='libc6-dev LGPL-2.1-or-later
-libseccomp-dev LGPL-2.1-only
-libzstd-dev BSD-3-Clause OR GPL-2.0-only'
+c_libraries() {
+    case $target in *-linux-*) ;; *) return 0 ;; esac
+    echo 'libc6-dev LGPL-2.1-or-later'
+    echo 'libseccomp-dev LGPL-2.1-only'
+    echo 'libzstd-dev BSD-3-Clause OR GPL-2.0-only'
+}
 
 # Name, version and licence of each npm package that is embedded.
 page_libraries() {
@@ -33,7 +36,7 @@ bill_of_materials() {
     # It writes a file into each crate of the workspace.
     mv cli/release.cdx.json "$parts/crates.json"
     git ls-files -z --others --exclude-standard '*/release.cdx.json' | xargs -0 rm -f
-    echo "$c_libraries" | while read -r name licence; do
+    c_libraries | while read -r name licence; do
         version=$(version_of "$name")
         jq --null-input --arg name "$name" --arg version "$version" --arg licence "$licence" '
             "pkg:deb/debian/\($name)@\($version | @uri)" as $purl
@@ -53,7 +56,7 @@ licences() {
     scripts/setup.sh run cargo-about generate --locked --fail --manifest-path "$PWD/cli/Cargo.toml" --target "$target" \
         --config deploy/release/about.toml --format json --output-file "$parts/licences.json"
     echo "The program skep contains the following libraries."
-    echo "$c_libraries" | while read -r name licence; do
+    c_libraries | while read -r name licence; do
         version=$(version_of "$name")
         heading "$name $version: $licence"
         cat "/usr/share/doc/$name/copyright"

@@ -5,8 +5,9 @@
 #   PROFILE   profile of Cargo.toml; `dev` is quicker, to try this script
 #   ARCHS     architectures, as `uname -m` names them
 #   FORMATS   which of archive, deb and rpm
-#   RELEASES  address where the files of this release will be; written into install.sh
+#   RELEASES  address where the files of this release will be; written into install.sh and the program
 #   PROGRAM   a program for this machine that is built already
+#   CLIENTS   a directory with clients that were built on their own systems: TARGET/skep or TARGET/skep.exe
 #   PARTS     `no` leaves out the bill of materials and the licences, whose tools take minutes to compile; only for tests
 #   DIST      another directory for the result
 set -eu
@@ -27,6 +28,8 @@ version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 # The same input gives the same files: all times are that of the commit.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}
 export SOURCE_DATE_EPOCH
+# From there, the program lets a machine of another architecture fetch its own.
+export SKEP_RELEASE_ADDRESS="${RELEASES:-}"
 umask 022
 
 say() {
@@ -102,14 +105,19 @@ install_tree() {
     find "$3" -exec touch --no-dereference --date "@$SOURCE_DATE_EPOCH" {} +
 }
 
+# Packs the directory $name below $root.
+compress_archive() {
+    tar --create --directory "$root" --sort name --owner 0 --group 0 --numeric-owner --mtime "@$SOURCE_DATE_EPOCH" "$name" |
+        gzip -n "$compress" > "$dist/$name.tar.gz"
+}
+
 pack_archive() {
     name=skep-$version-linux-$1
     root=$work/archive-$1
     install_tree "$program" /usr/local "$root"
     mkdir "$root/$name"
     mv "$root/usr/local/"* "$root/etc" "$root/$name"
-    tar --create --directory "$root" --sort name --owner 0 --group 0 --numeric-owner --mtime "@$SOURCE_DATE_EPOCH" "$name" |
-        gzip -n "$compress" > "$dist/$name.tar.gz"
+    compress_archive
 }
 
 pack_deb() {
@@ -135,6 +143,19 @@ pack_rpm() {
         --define "skep_version $version" --define "skep_root $root" --define "_buildhost release" \
         --define "use_source_date_epoch_as_buildtime 1" --define "clamp_mtime_to_source_date_epoch 1" \
         --define "_binary_payload $rpm_payload" --define "_build_id_links none" deploy/release/skep.spec
+}
+
+# $1: the target of Rust, $2: the system and the architecture in the name of the archive, $3: the name of the program.
+pack_client() {
+    name=skep-$version-$2
+    root=$work/archive-$2
+    install -D -m 755 "$CLIENTS/$1/$3" "$root/$name/$3"
+    install -m 644 LICENSE CHANGELOG.md README.md "$root/$name"
+    if [ "${PARTS:-}" != no ]; then
+        deploy/release/parts.sh "$1" "$root/$name"
+        cp "$root/$name/sbom.cdx.json" "$dist/$name.cdx.json"
+    fi
+    compress_archive
 }
 
 # Quick compression where the files are only tried.
@@ -168,6 +189,11 @@ for arch in $archs; do
     fi
     for format in $formats; do "pack_$format" "$arch"; done
 done
+if [ -n "${CLIENTS:-}" ]; then
+    say "packing the clients"
+    pack_client aarch64-apple-darwin macos-aarch64 skep
+    pack_client x86_64-pc-windows-msvc windows-x86_64 skep.exe
+fi
 sed "s|^releases=.*|releases=\${SKEP_RELEASES:-${RELEASES:-}}|" deploy/release/install.sh > "$dist/install.sh"
 chmod 755 "$dist/install.sh"
 ( cd "$dist" && sha256sum -- * > SHA256SUMS )
