@@ -23,19 +23,7 @@ pub trait ProjectFiles {
     /// # Errors
     /// The path is missing, or can't be read.
     fn inspect(&self, path: &Path) -> io::Result<PathInfo> {
-        let metadata = path.metadata()?;
-        let kind = if metadata.is_file() {
-            PathKind::File(metadata.len())
-        } else if metadata.is_dir() {
-            let entry = |entry: io::Result<std::fs::DirEntry>| {
-                let entry = entry?;
-                Ok(DirectoryEntry { path: entry.path(), is_link: entry.file_type()?.is_symlink() })
-            };
-            PathKind::Directory(path.read_dir()?.take(MAX_ENTRIES + 1).map(entry).collect::<io::Result<_>>()?)
-        } else {
-            PathKind::Special
-        };
-        Ok(PathInfo::new(kind, &metadata))
+        PathInfo::of(path)
     }
 }
 
@@ -53,6 +41,26 @@ pub struct PathInfo {
 }
 
 impl PathInfo {
+    /// Describes a path of this machine. Follows symbolic links.
+    ///
+    /// # Errors
+    /// It is missing, or can't be read.
+    pub fn of(path: &Path) -> io::Result<Self> {
+        let metadata = path.metadata()?;
+        let kind = if metadata.is_file() {
+            PathKind::File(metadata.len())
+        } else if metadata.is_dir() {
+            let entry = |entry: io::Result<std::fs::DirEntry>| {
+                let entry = entry?;
+                Ok(DirectoryEntry { path: entry.path(), is_link: entry.file_type()?.is_symlink() })
+            };
+            PathKind::Directory(path.read_dir()?.take(MAX_ENTRIES + 1).map(entry).collect::<io::Result<_>>()?)
+        } else {
+            PathKind::Special
+        };
+        Ok(Self::new(kind, &metadata))
+    }
+
     #[cfg(unix)]
     fn new(kind: PathKind, metadata: &std::fs::Metadata) -> Self {
         use std::os::unix::fs::MetadataExt as _;
