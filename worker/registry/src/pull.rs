@@ -161,21 +161,24 @@ impl Registries {
         session.tags().await
     }
 
-    /// The digest that a tag has now. No request is repeated, so the caller decides what follows a 429.
+    /// The digest that a tag has now. No request is repeated, so the caller decides what follows a 429, also one
+    /// of a mirror.
     pub async fn tag_digest(&self, name: &Reference, credentials: &Credentials) -> Result<Digest> {
-        self.first_answer(name, credentials, |session| session.tag_digest(name)).await
+        let is_pause: fn(&Error) -> bool = |error| matches!(error, Error::Status { status: 429, .. });
+        self.first_answer(name, credentials, is_pause, |session| session.tag_digest(name)).await
     }
 
     /// Fetches the manifest or index of a name.
     async fn top(&self, name: &Reference, credentials: &Credentials) -> Result<(Arc<Session>, Document)> {
-        self.first_answer(name, credentials, |session| session.top(name)).await
+        self.first_answer(name, credentials, |_| false, |session| session.top(name)).await
     }
 
-    /// Tries the addresses of a name's registry one after the other.
+    /// Tries the addresses of a name's registry one after the other. `is_final`: for the errors of mirrors.
     async fn first_answer<T, F: Future<Output = Result<T>>>(
         &self,
         name: &Reference,
         credentials: &Credentials,
+        is_final: fn(&Error) -> bool,
         ask: impl Fn(Arc<Session>) -> F,
     ) -> Result<T> {
         let mut failure = None;
@@ -189,7 +192,7 @@ impl Registries {
                 Ok(found) => return Ok(found),
                 // Try the next address if there is no connection, or if this one is a mirror.
                 Err(error @ Error::Unreachable { .. }) => failure = Some(error),
-                Err(error) if mirror => failure = Some(error),
+                Err(error) if mirror && !is_final(&error) => failure = Some(error),
                 Err(error) => return Err(error),
             }
         }
