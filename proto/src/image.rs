@@ -70,6 +70,11 @@ impl ImageName {
         self.newest.iter().chain(&self.earlier)
     }
 
+    /// Whether the name means an image that was built or loaded in the swarm, and not that of a registry.
+    pub fn is_built(&self) -> bool {
+        self.newest.as_ref().is_some_and(|newest| !newest.in_registry)
+    }
+
     /// The id that `docker images` shows for one of these images.
     pub fn id_of(&self, digest: &str) -> Option<&str> {
         self.images().find(|image| image.digest == digest).map(|image| image.id.as_str())

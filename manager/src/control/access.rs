@@ -12,20 +12,20 @@ use skep_proto::v1::{
 use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
 
-use super::route::CallMetadata;
 use super::{CALL_DEADLINE, Call, Control, errors};
 use crate::store;
 
 impl Control {
-    /// Awaits the handler of a call. One that another manager has forwarded for a limited caller gets a turn and a
-    /// budget here, too.
-    pub(super) async fn within_budget<T>(
+    /// Awaits the handler of a call, or other work for a limited author. That gets a turn and a budget here, unless it
+    /// has one from this node's API.
+    pub(crate) async fn within_budget<T>(
         &self,
-        route: &CallMetadata,
+        rights: Option<&Rights>,
+        author: &str,
         handler: BoxFuture<'_, Result<T, Status>>,
     ) -> Result<T, Status> {
-        let Some(rights) = route.rights.as_ref().filter(|_| Budget::current().is_none()) else { return handler.await };
-        let account = Account::named(tokens::account_of(&self.store.view().state, rights, &route.author));
+        let Some(rights) = rights.filter(|_| Budget::current().is_none()) else { return handler.await };
+        let account = Account::named(tokens::account_of(&self.store.view().state, rights, author));
         let budget = account.call().await.map_err(errors::overrun)?;
         let _cancellation = budget.cancel_on_drop();
         budget.meter(handler).await.map_err(errors::overrun)?

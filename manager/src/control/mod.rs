@@ -352,7 +352,7 @@ macro_rules! control_calls {
                         let answer = match router.next().await? {
                             route::Target::Here => {
                                 let handled = Box::pin($l_module::$l_handler(self, message.clone()));
-                                let answer = self.within_budget(&route, handled).await;
+                                let answer = self.within_budget(route.rights.as_ref(), &route.author, handled).await;
                                 let answer = answer.and_then(|answer| self.visible(route.rights.as_ref(), answer));
                                 router.check_own(answer).await
                             }
@@ -400,7 +400,8 @@ macro_rules! control_calls {
                                         }
                                     }
                                 };
-                                let answer = self.within_budget(&route, Box::pin(handled)).await;
+                                let (rights, handled) = (route.rights.as_ref(), Box::pin(handled));
+                                let answer = self.within_budget(rights, &route.author, handled).await;
                                 router.check_own(answer).await
                             }
                             route::Target::Leader(mut client) => {

@@ -1,17 +1,16 @@
 //! The leader's loop for services that follow their tags. [`skep_plan::tags`] decides. The daemon runs the loop,
 //! because a manager does not know registries.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use skep_plan::access::Permit;
-use skep_plan::stack::Prepared;
+use skep_plan::stack::{MANAGERS, Prepared};
 use skep_plan::tags::{self, LookFailure, TagLooks, TagQuery};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::Service;
 use tokio::time::{sleep, timeout};
+use tonic::Status;
 
 use super::{CONFIRM_RETRY_DELAY, PROPOSE_DEADLINE};
 use crate::control::{Control, now};
@@ -53,12 +52,13 @@ async fn lead(control: &Control, ask: &AskRegistry) {
     while control.raft.read_barrier(PROPOSE_DEADLINE).await.is_err() {
         sleep(CONFIRM_RETRY_DELAY).await;
     }
-    let (mut looks, mut running, mut changes) = (TagLooks::default(), FuturesUnordered::new(), control.store.changed());
+    let (mut looks, mut changes) = (TagLooks::default(), control.store.changed());
+    let (mut asking, mut deploying) = (FuturesUnordered::new(), FuturesUnordered::new());
     loop {
         changes.borrow_and_update();
         let (begun, next) = looks.begin(&control.store.view().state, time(control));
         for query in begun {
-            running.push(Box::pin(look(control, ask, query)));
+            asking.push(Box::pin(look(control, ask, query)));
         }
         let pause = next.map_or(MAX_SLEEP, |at| at.since(time(control)).min(MAX_SLEEP));
         let changed = async {
@@ -66,29 +66,27 @@ async fn lead(control: &Control, ask: &AskRegistry) {
             changes.changed().await
         };
         tokio::select! {
-            Some(query) = running.next() => looks.end(query, time(control)),
+            Some((query, digest)) = asking.next() => {
+                looks.release_registry(&query);
+                deploying.push(Box::pin(deploy_due(control, query, digest)));
+            }
+            Some(query) = deploying.next() => looks.end(query, time(control)),
             _ = changed => {}
             () = sleep(pause), if next.is_some() => {}
         }
     }
 }
 
-/// Asks about a tag, stores the answer, and deploys what is due. The next look repeats a step that fails.
-async fn look(control: &Control, ask: &AskRegistry, query: TagQuery) -> TagQuery {
+/// Asks about a tag, and stores the answer. Returns the digest, if both succeed.
+async fn look(control: &Control, ask: &AskRegistry, query: TagQuery) -> (TagQuery, Option<String>) {
     let permit = query.rights().map(|rights| Permit::new(&control.store.view().state, &rights));
     let answer = timeout(LOOK_TIMEOUT, ask(query.clone(), permit)).await;
     let answer = answer.unwrap_or_else(|_| Err(LookFailure::because("its registry does not answer in time")));
     if let Err(error) = record(control, &query, &answer).await {
         tracing::warn!(image = query.image, %error, "the answer of a registry about a tag was not stored");
-    } else if let Ok(digest) = &answer {
-        let due = tags::due(&control.store.view().state, &query, digest, time(control));
-        for service in due {
-            if let Err(error) = deploy(control, Arc::clone(&service), query.clone(), digest.clone()).await {
-                tracing::warn!(service.id = service.id, %error, "the deployment of a new image was not stored");
-            }
-        }
+        return (query, None);
     }
-    query
+    (query, answer.ok())
 }
 
 async fn record(control: &Control, query: &TagQuery, answer: &Result<String, LookFailure>) -> Result<(), store::Error> {
@@ -101,17 +99,35 @@ async fn record(control: &Control, query: &TagQuery, answer: &Result<String, Loo
     Ok(())
 }
 
-async fn deploy(control: &Control, service: Arc<Service>, query: TagQuery, digest: String) -> Result<(), store::Error> {
-    let _storing = control.lock_revisions(service.spec().annotations().stack().unwrap_or_default()).await;
+/// Deploys a digest where it is due, within the budget of the query's token. The next look repeats what fails.
+async fn deploy_due(control: &Control, query: TagQuery, digest: Option<String>) -> TagQuery {
+    let Some(digest) = digest else { return query };
+    let (stacks, rights) = (tags::due(&control.store.view().state, &query, &digest, time(control)), query.rights());
+    for stack in stacks {
+        let work = Box::pin(deploy(control, stack, query.clone(), digest.clone()));
+        if let Err(error) = control.within_budget(rights.as_ref(), MANAGERS, work).await {
+            tracing::warn!(image = query.image, error = error.message(), "a new image was not deployed");
+        }
+    }
+    query
+}
+
+async fn deploy(control: &Control, stack: String, query: TagQuery, digest: String) -> Result<(), Status> {
+    let _storing = control.lock_revisions(&stack).await;
     let (state, at) = (control.store.view().state, time(control));
     // The dry run of a large stack would block the other tasks of this thread.
-    let plan = move || tags::deploy(&state, &service, &query, &digest, at, &mut skep_proto::id::new);
-    let Prepared { staged, commit, .. } = skep_budget::blocking(plan).await.unwrap_or_default();
-    if !commit.is_empty() {
-        store::propose_all(&control.raft, now(), staged, PROPOSE_DEADLINE).await?;
-        store::propose(&control.raft, now(), commit, PROPOSE_DEADLINE).await?;
+    let plan = move || tags::deploy(&state, &stack, &query, &digest, at, &mut skep_proto::id::new);
+    let mut result = Ok(());
+    // One service that fails must not keep the digest from those after it.
+    for command in skep_budget::blocking(plan).await.unwrap_or_default() {
+        result = result.and(propose(control, command).await);
     }
-    Ok(())
+    result.map_err(|error| Status::aborted(error.to_string()))
+}
+
+async fn propose(control: &Control, Prepared { staged, commit, .. }: Prepared) -> Result<(), store::Error> {
+    store::propose_all(&control.raft, now(), staged, PROPOSE_DEADLINE).await?;
+    store::propose(&control.raft, now(), commit, PROPOSE_DEADLINE).await.map(drop)
 }
 
 /// The time on which the managers agree, so that a wrong clock shortens no delay.

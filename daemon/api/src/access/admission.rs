@@ -1,35 +1,61 @@
 //! Checks what a limited caller names before this node contacts a registry or a server for it.
 
+use std::collections::BTreeSet;
+
 use http::HeaderMap;
 use skep_common::Hinted;
 use skep_plan::access::{Denial, ImageSource, Permit, grants, registry_host};
 use skep_proto::v1::{GrantKind, ServiceSpec};
 
 use crate::facilities::ImageResolver;
+use crate::images::registries;
 use crate::{ApiError, Swarm};
 
-/// Completes and checks the specification in a request.
+/// Completes and checks the specification in a request. `before`: the current one.
 pub(crate) async fn service(
     swarm: &Swarm,
     resolver: &dyn ImageResolver,
     spec: &mut ServiceSpec,
+    before: Option<&ServiceSpec>,
     headers: &HeaderMap,
 ) -> Result<(), ApiError> {
     let Some(permit) = swarm.caller.permit() else { return Ok(()) };
     permit.complete(spec);
     permit.check_service(spec)?;
-    let auth = headers.get("x-registry-auth").and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let auth = login(swarm, spec, before, headers)?;
     for wanted in skep_proto::image::all(spec.task().container()) {
         image(
             permit,
             resolver,
             spec.annotations().stack().unwrap_or_default(),
             &wanted.image,
-            resolver.confirm(&wanted.image, auth),
+            resolver.confirm(&wanted.image, &auth),
         )
         .await?;
     }
     Ok(())
+}
+
+/// The login for the images of a specification: that of the request, or else the one that is stored in `before`.
+pub(crate) fn login(
+    swarm: &Swarm,
+    spec: &ServiceSpec,
+    before: Option<&ServiceSpec>,
+    headers: &HeaderMap,
+) -> Result<String, ApiError> {
+    if !registries::credentials(headers)?.is_empty() {
+        return Ok(registries::auth(headers).to_owned());
+    }
+    // A limited caller must not send the login of another user to its own registry, nor pull other images with it.
+    let inherited =
+        before.filter(|before| swarm.caller.permit().is_none() || repositories(spec).is_subset(&repositories(before)));
+    Ok(inherited.map(|before| before.task().container().registry_auth.clone()).unwrap_or_default())
+}
+
+/// The names of a service's image and of those that it mounts, without tags.
+fn repositories(spec: &ServiceSpec) -> BTreeSet<String> {
+    let images = skep_proto::image::all(spec.task().container());
+    images.iter().map(|it| skep_plan::access::repository(&it.image)).collect()
 }
 
 /// The refusal of an image that neither the swarm nor its registry has.

@@ -1,14 +1,15 @@
 //! Resolves the image name of a service to a digest when the service is created or updated, so that all nodes run the
 //! same image.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 
 use http::{HeaderMap, StatusCode};
 use skep_common::Hinted;
 use skep_common::labels::IMAGE_FOLLOW;
 use skep_image::Reference;
 use skep_model::service::Revision;
+use skep_plan::access::repository;
 use skep_proto::v1;
 
 use crate::access::admission;
@@ -21,8 +22,6 @@ use crate::{ApiError, Swarm};
 pub(crate) struct NameLookup<'a> {
     /// An unchanged name is resolved too.
     pub(crate) again: bool,
-    /// That also holds for a tag that the service follows. Otherwise only the managers give it a new digest.
-    pub(crate) skips_delay: bool,
     /// No registry is asked, and a name that the managers do not know is an error.
     pub(crate) never_pull: bool,
     /// The id of the image that was built for this request. Empty: the newest image of the name counts.
@@ -37,37 +36,20 @@ pub(crate) async fn resolve(
     resolver: &dyn ImageResolver,
     spec: &mut v1::ServiceSpec,
     before: Option<&v1::ServiceSpec>,
-    NameLookup { again, skips_delay, never_pull, built_image }: NameLookup<'_>,
+    NameLookup { again, never_pull, built_image }: NameLookup<'_>,
     headers: &HeaderMap,
 ) -> Result<Option<String>, ApiError> {
-    let (auth, credentials) = (registries::auth(headers), registries::credentials(headers)?);
-    // A restart must not undo the rollback of a stack, nor run a build that was never deployed.
-    let is_pinned = spec.annotations().stack().is_some();
-    let keeps_digest = !skips_delay && built_image.is_empty() && follows_tag(swarm, spec).await?;
-    let Some(task) = &mut spec.task else { return Ok(None) };
-    let before = before.and_then(|spec| spec.task.as_ref());
-    let forced = again || (!is_pinned && before.is_some_and(|before| before.force_update != task.force_update));
-    let before = before.and_then(|task| task.container.as_ref());
-    let Some(container) = &mut task.container else { return Ok(None) };
-    container.registry_auth = if credentials.is_empty() {
-        // A limited caller must not send the login of another user to its own registry, nor pull other images with it.
-        let may_inherit =
-            |before: &&_| swarm.caller.permit().is_none() || repositories(container).is_subset(&repositories(before));
-        before.filter(may_inherit).map(|before| before.registry_auth.clone()).unwrap_or_default()
-    } else {
-        auth.to_owned()
-    };
-    // The `docker` client has stored the name with its digest.
-    let had_name = |before: &&v1::ContainerSpec| {
-        before.image.split_once('@').is_some_and(|(name, _)| is_same_reference(name, &container.image))
-    };
-    if let Some(before) = before.filter(|_| keeps_digest).filter(had_name) {
-        container.image.clone_from(&before.image);
-    }
-    let lookup = NameLookup { again: forced && !keeps_digest, skips_delay, never_pull, built_image };
+    let auth = registries::auth(headers);
+    let is_restart = before.is_some_and(|before| before.task().force_update != spec.task().force_update);
+    // A restart must not undo the rollback of a stack, run a build that was never deployed, or shorten a delay.
+    let forced = again || (is_restart && spec.annotations().stack().is_none() && !follows_tag(swarm, spec).await?);
+    let registry_auth = admission::login(swarm, spec, before, headers)?;
+    let before = before.and_then(|spec| spec.task.as_ref()?.container.as_ref());
+    let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else { return Ok(None) };
+    container.registry_auth.clone_from(&registry_auth);
+    let lookup = NameLookup { again: forced, never_pull, built_image };
     let mut warnings: Vec<String> = Vec::new();
     warnings.extend(resolve_name(swarm, resolver, container, before, lookup, auth).await?);
-    let registry_auth = container.registry_auth.clone();
     let image_of = |mount: &v1::Mount| v1::ContainerSpec {
         image: mount.source.clone(),
         image_digest: mount.image_digest.clone(),
@@ -99,8 +81,7 @@ async fn follows_tag(swarm: &Swarm, spec: &v1::ServiceSpec) -> Result<bool, ApiE
         return Ok(false);
     }
     let request = swarm.call(v1::GetRequest { reference: spec.task().container().image.clone() });
-    let name = swarm.control().await?.get_image_name(request).await?.into_inner();
-    Ok(name.newest.is_none_or(|newest| newest.in_registry))
+    Ok(!swarm.control().await?.get_image_name(request).await?.into_inner().is_built())
 }
 
 /// Refuses a stack file that pins an image and follows its tag. Each deployment would return to the pinned digest.
@@ -118,7 +99,7 @@ async fn resolve_name(
     resolver: &dyn ImageResolver,
     container: &mut v1::ContainerSpec,
     before: Option<&v1::ContainerSpec>,
-    NameLookup { again, never_pull, built_image, .. }: NameLookup<'_>,
+    NameLookup { again, never_pull, built_image }: NameLookup<'_>,
     auth: &str,
 ) -> Result<Option<String>, ApiError> {
     let same = before.filter(|before| is_same_reference(&before.image, &container.image));
@@ -131,8 +112,9 @@ async fn resolve_name(
     if named && before.is_none() {
         return Ok(None);
     }
-    // Stored credentials are for the registry of the stored name.
-    let auth = if same.is_some() { container.registry_auth.as_str() } else { auth };
+    // Stored credentials are for the repository of the stored name.
+    let has_repository = before.is_some_and(|before| repository(&before.image) == repository(&container.image));
+    let auth = if has_repository { container.registry_auth.as_str() } else { auth };
     let found = if let Some(digest) = digest_of_build(swarm, &container.image, built_image).await? {
         Ok(ResolvedImage { digest, registry_failure: None })
     } else if never_pull && !named {
@@ -177,11 +159,6 @@ async fn resolve_name(
     }
     keep_notation(container, before);
     Ok(warning)
-}
-
-/// The names of a container's image and of those that it mounts, without tags.
-fn repositories(container: &v1::ContainerSpec) -> BTreeSet<String> {
-    skep_proto::image::all(container).iter().map(|it| skep_plan::access::repository(&it.image)).collect()
 }
 
 /// The digest of the image with this id among those that have had a name. `None`: there is no id, or the managers are

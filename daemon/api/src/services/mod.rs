@@ -143,7 +143,7 @@ pub(crate) async fn create(
     let (id, mut spec) = (skep_proto::id::new(), convert::service::spec_in(body)?);
     swarm.adopt(&mut spec.annotations);
     let resolver = resolver.for_caller(swarm.caller.permit());
-    admission::service(&swarm, &*resolver, &mut spec, &headers).await?;
+    admission::service(&swarm, &*resolver, &mut spec, None, &headers).await?;
     let port_warning = check_ports(&swarm, &spec, None).await?;
     // In a header, because the `docker` command has its own warning about the image.
     let warning = service_image::resolve(&swarm, &*resolver, &mut spec, None, NameLookup::default(), &headers).await?;
@@ -271,15 +271,14 @@ pub(crate) async fn update(
     if let Some(spec) = &mut spec {
         let current = swarm.get_service(reference.clone()).await?;
         let resolver = resolver.for_caller(swarm.caller.permit());
-        admission::service(&swarm, &*resolver, spec, &headers).await?;
-        port_warning = check_ports(&swarm, spec, current.spec.as_ref()).await?;
         let before = match params.text("registryAuthFrom") {
             "previous-spec" => current.previous_spec.as_ref().or(current.spec.as_ref()),
             _ => current.spec.as_ref(),
         };
+        admission::service(&swarm, &*resolver, spec, before, &headers).await?;
+        port_warning = check_ports(&swarm, spec, current.spec.as_ref()).await?;
         // `resolveImage` is an extension.
-        let again = params.flag("resolveImage");
-        let lookup = NameLookup { again, skips_delay: again, ..NameLookup::default() };
+        let lookup = NameLookup { again: params.flag("resolveImage"), ..NameLookup::default() };
         warning = service_image::resolve(&swarm, &*resolver, spec, before, lookup, &headers).await?;
         check_http_port(&*resolver, spec, current.spec.as_ref()).await?;
     }

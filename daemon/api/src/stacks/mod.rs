@@ -130,11 +130,11 @@ async fn complete(
     if swarm.caller.permit().is_some() {
         spec.annotations.get_or_insert_default().set_stack(stack);
     }
-    admission::service(swarm, resolver, &mut spec, &headers).await.map_err(named)?;
+    admission::service(swarm, resolver, &mut spec, before, &headers).await.map_err(named)?;
     let of_ports = services::check_ports(swarm, &spec, before).await.map_err(named)?;
     services::image::check_unpinned(&spec).map_err(named)?;
-    let lookup =
-        services::image::NameLookup { again: !keep_image, skips_delay: false, never_pull, built_image: &built_image };
+    // The leader decides whether the digest of a followed tag is used.
+    let lookup = services::image::NameLookup { again: !keep_image, never_pull, built_image: &built_image };
     let of_image = services::image::resolve(swarm, resolver, &mut spec, before, lookup, &headers).await;
     let warnings = of_ports.into_iter().chain(of_image.map_err(named)?);
     let warnings = warnings.map(|warning| format!("service {name}: {warning}")).collect();

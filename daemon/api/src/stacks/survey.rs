@@ -41,6 +41,7 @@ impl Surveyor<'_> {
         }
         let (image, architectures) =
             futures::join!(self.resolver.config(container), self.resolver.architectures(container));
+        survey.image_digest = skep_proto::image::digest(container).unwrap_or_default().to_owned();
         let needs_port = spec.task_http_port() == Some(0);
         let refusal = image.as_ref().and_then(|image| skep_engine::check_image(container, image, needs_port).err());
         (survey.image_refusal, survey.image_hint) = refusal.map(|it| (it.message, it.hint)).unwrap_or_default();

@@ -68,7 +68,7 @@ fn finding(state: &State, following: &FollowingService<'_>, now: UnixTime) -> Op
                 "when the present deployment or update is complete".to_owned()
             };
             let found = new(ConditionKind::ImageWaits, format!("gets the new {digest} of {image} {when}"));
-            found.notice().hint(format!("to deploy it now: {by_hand}"))
+            found.notice().hint(format!("to deploy it now, without running a job: {by_hand}"))
         }
     })
 }

@@ -15,6 +15,7 @@ use crate::nodes::is_lost;
 use crate::proof::{self, IMAGE_TIMEOUT, Proof, ProofFailure};
 use crate::rollout::{self, Rollout};
 use crate::round::draft::Draft;
+use crate::tags::attempts;
 use crate::{schedule, validate, volumes};
 
 /// How often a service looks whether others have left the room that it waits for.
@@ -36,8 +37,12 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
         Some(Service { update_status: Some(state.status(service, details, now)), ..service.clone() })
     };
     let rollout = Rollout::of(service);
-    if let Some(cause) = rollout.is_active().then(|| cause_of_failure(target, slots, now)).flatten() {
-        return rolled_back(target, &cause, now).or_else(|| enter(Rollout::Paused, &format!(" {cause}")));
+    if let Some((cause, lacks_image)) = rollout.is_active().then(|| cause_of_failure(target, slots, now)).flatten() {
+        let mut next = rolled_back(target, &cause, now).or_else(|| enter(Rollout::Paused, &format!(" {cause}")))?;
+        if lacks_image {
+            next.followed_tag = attempts::after_missing_image(service, now);
+        }
+        return Some(next);
     }
     match rollout {
         Rollout::Done if has_open_slot => {
@@ -111,8 +116,8 @@ fn has_result(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> bo
     works && slot.successor.is_none() && !is_outdated(target, slot) && until.inspect(|at| draft.wake_at(*at)).is_none()
 }
 
-/// Why a rollout has failed. The text continues "update paused".
-fn cause_of_failure(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Option<String> {
+/// Why a rollout has failed, and whether a node lacks the image. The text continues "update paused".
+fn cause_of_failure(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Option<(String, bool)> {
     let (config, mut count, mut cause) = (rollout::config(target.service), 0_u32, None);
     for (slot, (newest, _)) in slots.values().filter_map(|slot| Some((slot, failure(target, slot, now)?))) {
         let has_failed =
@@ -126,14 +131,16 @@ fn cause_of_failure(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Op
                 let node = target.state.node_of(task).map(|node| node.name().to_owned()).unwrap_or_default();
                 let minutes = IMAGE_TIMEOUT.as_secs() / 60;
                 let late = format!("it did not arrive within {minutes} minutes; see the log of that node");
-                return Some(format!("{DUE_TO_MISSING_IMAGE} {node}: {}", if task.unprepared { error } else { &late }));
+                let why = if task.unprepared { error } else { &late };
+                return Some((format!("{DUE_TO_MISSING_IMAGE} {node}: {why}"), true));
             }
             Proof::Failed(ProofFailure::Flawed, _) => format!("{DUE_TO_FAILED_TASK} {}: {error}", task.id),
             _ => format!("{DUE_TO_FAILED_TASK} {}", task.id),
         });
     }
     let ratio = f64::from(count) / f64::from(u32::try_from(slots.len()).unwrap_or(u32::MAX));
-    cause.filter(|_| ratio > config.max_failure_ratio && config.failure_action() != FailureAction::Continue)
+    let has_failed = ratio > config.max_failure_ratio && config.failure_action() != FailureAction::Continue;
+    cause.filter(|_| has_failed).map(|cause| (cause, false))
 }
 
 /// The service with its previous specification, if its policy asks for that after a failure.

@@ -1,83 +1,65 @@
 //! Revisions that the managers make without files: the stack as it runs, with another digest for some services.
 //!
 //! They are ordinary requests, whose document is read from the state. So they undo nothing that users have changed
-//! since the last deployment, such as a secret or a number of replicas.
+//! since the last deployment, such as a secret or a number of replicas. Their steps follow the dependencies as
+//! usual, and change nothing but digests (`manager/plan/src/stack/apply.rs`).
 
 use std::collections::BTreeSet;
 
 use skep_proto::image;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    ConfigSpec, DeployDecision, DeployStackRequest, Rights, SecretSpec, Stack, StackChange, StackDeployment,
-    StackDocument, StackObject, StackObjectKind as Kind, StackRevision,
+    ConfigSpec, DeployDecision, DeployStackRequest, Rights, SecretSpec, Stack, StackDeployment, StackDocument,
+    StackObject, StackObjectKind as Kind, StackRevision,
 };
 use skep_state::State;
 
 use super::content::{self, FileVersion};
-use super::deploy::MANAGERS;
 use super::error::Error;
+use super::followed_images::is_companion;
+use super::history::MANAGERS;
 use super::request::{Prepared, prepare};
-
-/// The change that an amendment is for.
-pub(crate) struct NewDigest<'a> {
-    /// The names of the services that get it.
-    pub(crate) services: BTreeSet<&'a str>,
-    /// The name of their image.
-    pub(crate) image: &'a str,
-    pub(crate) digest: &'a str,
-    /// The limits of the revision. `None`: it has none.
-    pub(crate) rights: Option<Rights>,
-}
-
-/// The next revision on the way to a new digest.
-pub(crate) enum Amendment {
-    /// It only records what users have changed since the newest one. Otherwise a rollback would undo that.
-    Records(Prepared),
-    /// It has the digest.
-    Deploys(Prepared),
-}
 
 /// The names of the services that the files of the newest revision have.
 pub(crate) fn defined_services(state: &State, stack: &Stack) -> BTreeSet<String> {
     defined(state, stack).services.iter().map(|service| service.name().to_owned()).collect()
 }
 
-/// Validates the next revision for a new digest.
+/// Validates the next revision on the way to a new digest of an image name, for the `followers` and their companions.
+/// Also returns whether it has the digest: a revision first records what users have changed, so that a rollback keeps
+/// that.
 ///
 /// # Errors
-/// The revision is refused, or would change more than the digest.
+/// The revision is refused.
 pub(crate) fn amend(
     state: &State,
     stack: &Stack,
-    NewDigest { mut services, image: name, digest, rights }: NewDigest<'_>,
+    followers: &BTreeSet<&str>,
+    (name, digest): (&str, &str),
+    rights: Option<Rights>,
     now: UnixTime,
     ids: &mut dyn FnMut() -> String,
-) -> Result<Amendment, Error> {
+) -> Result<(Prepared, bool), Error> {
     let defined = defined(state, stack);
     let mut present = present(state, &defined);
-    let only_records = !content::is_same(defined, &present);
-    let note = if only_records {
-        services.clear();
-        "adopted: the changes since the last deployment".to_owned()
-    } else {
+    let has_digest = content::is_same(defined, &present);
+    let note = if has_digest {
+        for service in present.services.iter_mut().filter(|it| followers.contains(it.name()) || is_companion(it, name))
+        {
+            let task = service.spec.get_or_insert_default().task.get_or_insert_default();
+            image::set_digest(task.container.get_or_insert_default(), digest);
+        }
         format!("new image {digest:.19} of {name}")
+    } else {
+        "adopted: the changes since the last deployment".to_owned()
     };
-    for service in present.services.iter_mut().filter(|service| services.contains(service.name())) {
-        let task = service.spec.get_or_insert_default().task.get_or_insert_default();
-        image::set_digest(task.container.get_or_insert_default(), digest);
-    }
     let request = DeployStackRequest { document: Some(document(state, present)), note, rights, ..repeated(stack) };
     let prepared = prepare(state, &request, MANAGERS, now, ids)?;
-    let hint = format!("look at the plan, and deploy it yourself: skep stack deploy {}", stack.id);
-    let is_meant = |change: &StackChange| change.kind() == Kind::Service && services.contains(change.name.as_str());
-    if let Some(other) = prepared.answer.changes.iter().find(|change| !is_meant(change)) {
-        let object = StackObject::new(other.kind(), &other.name);
-        return Err(Error::refused(format!("a deployment would also change or restart {object}"), hint));
-    }
     if prepared.answer.decision() != DeployDecision::Started {
+        let hint = format!("look at the plan, and deploy it yourself: skep stack deploy {}", stack.id);
         return Err(Error::refused("the deployment needs a confirmation", hint));
     }
-    Ok(if only_records { Amendment::Records(prepared) } else { Amendment::Deploys(prepared) })
+    Ok((prepared, has_digest))
 }
 
 /// The content of the newest revision without its leftovers.
@@ -125,7 +107,8 @@ fn repeated(stack: &Stack) -> DeployStackRequest {
         name: stack.id.clone(),
         commit: newest.provenance.as_ref().map(|it| it.commit.clone()).unwrap_or_default(),
         keeps_failure: requested.keeps_failure,
-        undoes_late_failure: requested.undoes_late_failure,
+        // No user watches the minutes after this deployment.
+        undoes_late_failure: !requested.keeps_failure,
         timeout_ns: requested.timeout_ns,
         ..DeployStackRequest::default()
     }

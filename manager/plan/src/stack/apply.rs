@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use prost::Message;
-use skep_proto::HOST_NETWORK;
 use skep_proto::id::{NetworkId, ServiceId, StackId};
 use skep_proto::network::is_encrypted;
 use skep_proto::v1::{
     Annotations, MountType, Network, NetworkSpec, PortConfig, Rights, Service, ServiceSpec, StackFile, StackObject,
     StackObjectKind as Kind, StackRevision,
 };
+use skep_proto::{HOST_NETWORK, image};
 use skep_state::State;
 
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
@@ -39,6 +39,8 @@ pub(super) struct Goal<'a> {
     /// The limits of the author. They are checked at each step, because a name may mean another object by then.
     pub(super) rights: Option<&'a Rights>,
     pub(super) is_rollback: bool,
+    /// Only the digests of the content count. No user waits for it, so it must not undo or start anything else.
+    pub(super) is_amendment: bool,
 }
 
 impl Goal<'_> {
@@ -55,7 +57,7 @@ impl Goal<'_> {
             let network = validate::network(&batch.state, wanted.spec().clone(), NetworkId::new(&ids()));
             batch.put(&object, None, network.map_err(|why| invalid(&object, why))?)?;
         }
-        self.content.files.iter().try_for_each(|file| self.put_file(batch, file))
+        self.content.files.iter().filter(|_| !self.is_amendment).try_for_each(|file| self.put_file(batch, file))
     }
 
     fn put_file(&self, batch: &mut StepBatch, file: &StackFile) -> Result<(), Stop> {
@@ -114,13 +116,20 @@ impl Goal<'_> {
     ) -> Result<Arc<Service>, Stop> {
         let object = StackObject::new(Kind::Service, &wanted.annotations().name);
         let old = content::service(&batch.state, &object.name);
-        let mut spec = wanted.clone();
+        let (amended, digest) = (old.as_ref().filter(|_| self.is_amendment), image::digest(wanted.task().container()));
+        let mut spec = amended.map_or(wanted, |old| old.spec()).clone();
+        if let Some(digest) = digest.filter(|_| self.is_amendment) {
+            image::set_digest(spec.task.get_or_insert_default().container.get_or_insert_default(), digest);
+        }
         // A rollback may return to the revision of an administrator.
         if let Some(rights) = self.rights {
             Permit::new(&batch.state, rights).complete(&mut spec);
         }
         // Before the look-up too, so that its errors tell nothing about other stacks.
         self.authorise(&batch.state, |permit| permit.check_service(&spec))?;
+        if let Some(old) = amended.filter(|old| image::digest(old.spec().task().container()) == digest) {
+            return Ok(Arc::clone(old));
+        }
         self.resolve(&batch.state, &mut spec).map_err(|why| invalid(&object, why))?;
         if let Some(old) = &old {
             self.check_owner(&object, old.spec().annotations())?;

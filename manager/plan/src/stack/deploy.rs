@@ -7,7 +7,7 @@ use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{
     DependencyCondition, DeploymentResult, HandoverPreparation, ImageRequest, Service, ServiceSpec, Stack,
-    StackDeployment, StackObject, StackObjectKind as Kind, StackService, StackStep, StackWork,
+    StackDeployment, StackObject, StackObjectKind as Kind, StackService, StackStep, StackWork, TaskState,
 };
 use skep_state::State;
 
@@ -26,8 +26,6 @@ use crate::orchestrate::settle::{JOB_TIMEOUT, STOP_TIMEOUT};
 use crate::progress::change::STALL_TIMEOUT;
 use crate::proof::is_available;
 
-/// The author of what the managers do without a request.
-pub(crate) const MANAGERS: &str = "managers";
 /// The most nodes that get the images of a service in advance. The stack stores their ids.
 const MAX_PREPARED_NODES: usize = 100;
 
@@ -67,9 +65,21 @@ pub(super) fn advance(
         }
         Err(Halt::Waits(wake)) => return wake,
         Err(Halt::Replaced(cause)) => history::end(stack, DeploymentResult::Replaced, &cause, times.now),
-        Err(Halt::Failed(failure)) => fail(&batch.state, stack, failure, times.now, ids),
+        Err(Halt::Failed(failure)) => {
+            deployment.is_untried = history::is_amendment(deployment) && !blames_image(&batch.state, work, &failure);
+            fail(&batch.state, stack, failure, times.now, ids);
+        }
     }
     None
+}
+
+/// Whether a failure counts against a new image: it is of a changed service, and not of a node's download.
+fn blames_image(state: &State, work: &StackWork, failure: &DeploymentFailure) -> bool {
+    let lacks_image = failure.task.as_ref().and_then(|id| state.task(id)).is_some_and(|task| {
+        // The task of a job is usually not held, so a node that does not get its image rejects it.
+        task.unprepared || task.observed() == TaskState::Preparing || task.job && task.observed() == TaskState::Rejected
+    });
+    !lacks_image && work.steps.iter().any(|step| step.is_changed && step.name == failure.service)
 }
 
 fn take_steps(
@@ -96,6 +106,7 @@ fn take_steps(
         removals: &work.removals,
         author: &author,
         is_rollback,
+        is_amendment: history::is_amendment(deployment),
     };
     let timeout = Some(duration(deployment.timeout_ns)).filter(|timeout| !timeout.is_zero());
     let judge = |state: &State, step: &StackStep| {
@@ -107,7 +118,7 @@ fn take_steps(
     }
     let mut verdicts = BTreeMap::new();
     for step in &mut work.steps {
-        notice_changes(&batch.state, step, &mut deployment.notes)?;
+        notice_changes(&batch.state, goal, step, &mut deployment.notes)?;
         if step.applied_ns != 0 {
             verdicts.insert(step.name.clone(), judge(&batch.state, step));
         }
@@ -355,7 +366,7 @@ fn is_due(service: &StackService, verdicts: &BTreeMap<String, Verdict>, is_stric
 }
 
 /// Reacts to what others have done to the service of a step since the last round.
-fn notice_changes(state: &State, step: &mut StackStep, notes: &mut Vec<String>) -> Result<(), Halt> {
+fn notice_changes(state: &State, goal: Goal<'_>, step: &mut StackStep, notes: &mut Vec<String>) -> Result<(), Halt> {
     if step.service_id.is_empty() {
         return Ok(());
     }
@@ -370,7 +381,7 @@ fn notice_changes(state: &State, step: &mut StackStep, notes: &mut Vec<String>) 
     }
     let by = if service.changed_by.is_empty() { String::new() } else { format!(" by {}", service.changed_by) };
     let changed = format!("service {name} was changed{by} during the deployment");
-    if step.applied_ns == 0 {
+    if step.applied_ns == 0 && !goal.is_amendment {
         history::list(notes, &format!("{changed}; the deployment has replaced that change"));
     } else if has_other_tasks(&service, step.service_revision) {
         return Err(Halt::Replaced(changed));
@@ -404,6 +415,8 @@ pub(super) fn end_watch(state: &State, stack: &Stack, now: UnixTime, ids: &mut d
         for has_it_too in earlier.iter_mut().filter(|it| it.number >= first && it.is_good()) {
             has_it_too.set_result(DeploymentResult::Failed);
             (has_it_too.failed_late, has_it_too.cause) = (true, history::shortened(&failure.cause));
+            // The rollback would undo this revision too, so its author has to have asked for that.
+            newest.undoes_late_failure &= has_it_too.undoes_late_failure || has_it_too.restores != 0;
         }
         newest.set_result(DeploymentResult::Deploying);
         (newest.failed_late, newest.keeps_failure) = (true, !newest.undoes_late_failure);
@@ -426,7 +439,7 @@ fn fail(state: &State, stack: &mut Stack, failure: DeploymentFailure, now: UnixT
         return;
     };
     let rollback = StackDeployment {
-        author: MANAGERS.to_owned(),
+        author: history::MANAGERS.to_owned(),
         started_ns: now.as_ns(),
         restores,
         undoes: failed.number,

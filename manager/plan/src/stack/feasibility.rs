@@ -38,7 +38,7 @@ pub(super) fn check(
     preview: &Preview,
     surveys: &BTreeMap<String, ServiceSurvey>,
 ) -> Result<(), Error> {
-    let (unknown, data_nodes) = (ServiceSurvey::default(), LazyCell::new(|| crate::volumes::data_nodes(state, specs)));
+    let data_nodes = LazyCell::new(|| crate::volumes::data_nodes(state, specs));
     for spec in specs {
         let name = &spec.annotations().name;
         let is_global = match spec.mode {
@@ -50,7 +50,7 @@ pub(super) fn check(
         if !preview.changes_service(name) {
             continue;
         }
-        let survey = surveys.get(name).unwrap_or(&unknown);
+        let survey = &applicable(surveys.get(name).cloned().unwrap_or_default(), spec);
         if !survey.image_refusal.is_empty() {
             return Err(Error::refused(format!("service {name}: {}", survey.image_refusal), &survey.image_hint));
         }
@@ -84,6 +84,15 @@ pub(super) fn check(
         refuse(name, subject, blocked.into_iter().map(|(obstacle, node, _)| (obstacle, node)))?;
     }
     Ok(())
+}
+
+/// A survey without its facts about another image. A service that follows its tag may keep an earlier one.
+fn applicable(survey: ServiceSurvey, spec: &ServiceSpec) -> ServiceSurvey {
+    let digest = skep_proto::image::digest(spec.task().container());
+    if survey.image_digest.is_empty() || digest == Some(survey.image_digest.as_str()) {
+        return survey;
+    }
+    ServiceSurvey { node_refusals: survey.node_refusals, ..ServiceSurvey::default() }
 }
 
 fn is_available(node: &Node) -> bool {

@@ -16,6 +16,8 @@ use super::error::Error;
 use super::preview::{self, Preview};
 use crate::access::quotas::{self, Occasion};
 
+/// The author of what the managers do without a request.
+pub const MANAGERS: &str = "managers";
 /// The number of revisions that a stack keeps.
 const MAX_REVISIONS: usize = 10;
 /// So many good revisions with different contents stay, however many have failed since.
@@ -27,6 +29,11 @@ const MAX_TEXT: usize = 500;
 
 pub(super) fn next_number(stack: &Stack) -> u64 {
     stack.newest().map_or(0, |newest| newest.number) + 1
+}
+
+/// Whether the managers have made a revision for a new image. Its steps change nothing but digests.
+pub(super) fn is_amendment(deployment: &StackDeployment) -> bool {
+    deployment.author == MANAGERS && deployment.restores == 0
 }
 
 /// Makes a deployment the newest one of a stack. `content`: the objects that it applies. `skipped`: the others of its
@@ -204,6 +211,7 @@ pub(super) fn roll_back(
         removals: &removals,
         author: &deployment.author,
         is_rollback: true,
+        is_amendment: false,
     };
     let mut preview = preview::run(state, goal, deployment.started_at(), ids)?;
     let note =

@@ -15,7 +15,7 @@ use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::error::{Error, check_name};
 use super::preview::{self, Preview};
 use super::verdict::{self, Verdict, Watch};
-use super::{content, document, feasibility, history, source, takeover};
+use super::{content, document, feasibility, followed_images, history, source, takeover};
 use crate::access::{Permit, Right, quotas};
 
 /// The most characters of the note of a revision: it is one line in the history.
@@ -176,7 +176,11 @@ fn deploy(
     ids: &mut dyn FnMut() -> String,
 ) -> Result<(Vec<Action>, DeployStackResponse), Error> {
     let now = deployment.started_at();
-    let (given, versions) = document::read(state, stack, document, ids)?;
+    let (mut given, versions) = document::read(state, stack, document, ids)?;
+    let is_amendment = history::is_amendment(&deployment);
+    if !is_amendment {
+        followed_images::keep_digests(state, stack, request, &mut given)?;
+    }
     let mut batch = StepBatch::of_dry_run(state.clone(), now);
     for version in versions {
         if let Err(Stop::Refused(error)) = batch.put(&version.object(), None, version) {
@@ -199,6 +203,7 @@ fn deploy(
         removals,
         author: &deployment.author,
         is_rollback: false,
+        is_amendment,
     };
     let mut preview = preview::run(&with_versions, goal, now, ids)?;
     quotas::check(state, &preview.after, &stack.id, goal.rights.is_some(), quotas::Occasion::Deployment)?;

@@ -6,16 +6,14 @@ use std::time::Duration;
 use skep_proto::id::{ImageNameId, StackId};
 use skep_proto::image;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{AccessRole, FollowedTag, Rights, Service, ServiceSpec, Stack};
+use skep_proto::v1::{AccessRole, FollowedTag, Rights, Service, Stack};
 use skep_state::State;
 
+use super::attempts;
 use crate::access::registry_host;
 use crate::orchestrate::tasks_to_replace;
 use crate::rollout::{self, Rollout};
 use crate::stack::{StackState, missing_services, state_of};
-
-/// The most digests that a service remembers as used. A tag rarely returns to an older one.
-const MAX_USED: usize = 20;
 
 /// A question to a registry. All services with an equal one share a look. It has no `Debug`, because it has a login.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,9 +33,9 @@ impl TagQuery {
         Some(Rights { role: AccessRole::Deploy.into(), stacks: vec![stack], ..Rights::default() })
     }
 
-    /// `HOST[:PORT]`; empty: the default registry.
-    pub(super) fn registry(&self) -> &str {
-        registry_host(&self.image).and(self.image.split('/').next()).unwrap_or_default()
+    /// For whom a registry's pause holds. Registries count by login, and a token must not stop the looks of others.
+    pub(super) fn account(&self) -> (String, String, Option<String>) {
+        (registry(&self.image).to_owned(), self.auth.clone(), self.token_stack.clone())
     }
 }
 
@@ -74,28 +72,34 @@ impl<'a> FollowingService<'a> {
         let image = image::tagged_name(&service.spec().task().container().image);
         let name = state.image_name(ImageNameId::new(&image));
         let mut tag = service.followed_tag.as_deref().cloned().unwrap_or_default();
-        if tag.image != image {
-            let FollowedTag { used_digests, revision, .. } = tag;
-            tag = FollowedTag { image, used_digests, revision, ..FollowedTag::default() };
+        if registry(&tag.image) != registry(&image) {
+            (tag.error, tag.retry_ns) = (String::new(), 0);
         }
-        let status = if name.is_some_and(|name| name.newest.as_ref().is_some_and(|newest| !newest.in_registry)) {
+        if tag.image != image {
+            (tag.image, tag.digest) = (image, String::new());
+        }
+        let status = if name.is_some_and(|name| name.is_built()) {
             TagStatus::Built
-        } else if tag.digest.is_empty() || has_digest(service.spec(), &tag.digest) {
+        } else if tag.digest.is_empty() || attempts::has_digest(service.spec(), &tag.digest) {
             TagStatus::Unchanged
-        } else if is_used(service, &tag) {
+        } else if attempts::is_used(service, &tag) {
             TagStatus::Used
         } else {
-            TagStatus::Waiting(UnixTime::from_ns(tag.seen_ns) + delay)
+            TagStatus::Waiting(attempts::due_at(&tag, delay))
         };
         Some(Self { service, delay, tag, status })
     }
 
+    /// The name in its stack label; empty: it has none.
+    pub(super) fn stack(&self) -> &str {
+        self.service.spec().annotations().stack().unwrap_or_default()
+    }
+
     pub(super) fn query(&self) -> TagQuery {
-        let spec = self.service.spec();
         TagQuery {
             image: self.tag.image.clone(),
-            auth: spec.task().container().registry_auth.clone(),
-            token_stack: self.service.of_token.then(|| spec.annotations().stack().unwrap_or_default().to_owned()),
+            auth: self.service.spec().task().container().registry_auth.clone(),
+            token_stack: self.service.of_token.then(|| self.stack().to_owned()),
         }
     }
 
@@ -105,24 +109,9 @@ impl<'a> FollowingService<'a> {
     }
 }
 
-/// Whether the service has had the digest of its tag. Revisions before the last digest of the managers do not count:
-/// the service has worked with the one that they have replaced, so the tag may return to it.
-pub(super) fn is_used(service: &Service, tag: &FollowedTag) -> bool {
-    let later = service.history.iter().filter(|earlier| earlier.revision >= tag.revision);
-    let mut specs = service.spec.iter().chain(later.flat_map(|earlier| &earlier.spec));
-    tag.used_digests.contains(&tag.digest) || specs.any(|spec| has_digest(spec, &tag.digest))
-}
-
-/// Remembers the digest of a tag for longer than the history of the service does.
-pub(super) fn mark_used(tag: &mut FollowedTag) {
-    if !tag.used_digests.contains(&tag.digest) {
-        tag.used_digests.insert(0, tag.digest.clone());
-        tag.used_digests.truncate(MAX_USED);
-    }
-}
-
-pub(super) fn has_digest(spec: &ServiceSpec, digest: &str) -> bool {
-    image::digest(spec.task().container()) == Some(digest)
+/// The registry of an image as `HOST[:PORT]`; empty: the default one.
+pub(super) fn registry(image: &str) -> &str {
+    registry_host(image).and(image.split('/').next()).unwrap_or_default()
 }
 
 /// The stack of a service, if that has revisions.

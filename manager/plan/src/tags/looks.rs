@@ -9,12 +9,13 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, FollowedTag};
 use skep_state::State;
 
-use super::following::{self, FollowingService, TagQuery, TagStatus};
+use super::attempts;
+use super::following::{self, FollowingService, TagQuery, TagStatus, registry};
 
 /// The time between two looks is the delay of the service, within these limits.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_mins(5);
-/// That time without a delay, and while a digest is due. The services of tokens get no shorter one.
+/// That time without a delay, and while a digest is due. It is also the least for tokens and for pauses.
 const SHORT_INTERVAL: Duration = Duration::from_mins(1);
 /// The longest pause that a registry can ask for. A wrong header must not end the looks for good.
 const MAX_PAUSE: Duration = Duration::from_hours(24);
@@ -43,6 +44,9 @@ impl LookFailure {
 #[derive(Default)]
 pub struct TagLooks {
     ended: BTreeMap<TagQuery, UnixTime>,
+    /// The looks that wait for a registry.
+    asking: BTreeSet<TagQuery>,
+    /// These, and those that deploy what they have found.
     running: BTreeSet<TagQuery>,
 }
 
@@ -52,14 +56,15 @@ impl TagLooks {
     /// A registry gets one look at a time, so that none follows its 429. So does the stack of a token, whose slow
     /// registries would otherwise delay the others.
     pub fn begin(&mut self, state: &State, now: UnixTime) -> (Vec<TagQuery>, Option<UnixTime>) {
-        let (mut times, mut pauses) = (BTreeMap::<TagQuery, UnixTime>::new(), BTreeMap::<String, UnixTime>::new());
+        let (mut times, mut pauses) = (BTreeMap::<TagQuery, UnixTime>::new(), BTreeMap::<_, UnixTime>::new());
         for following in following::all(state).filter(|it| it.status != TagStatus::Built) {
             let query = following.query();
             // The clock may have been set back.
             let last = self.ended.get(&query).filter(|last| **last <= now);
+            let retry = Some(UnixTime::from_ns(following.tag.retry_ns)).filter(|retry| *retry <= now + MAX_PAUSE);
             let at = last.map_or(UnixTime::EPOCH, |last| next_look(&following, *last));
-            let pause = pauses.entry(query.registry().to_owned()).or_default();
-            *pause = UnixTime::from_ns(following.tag.retry_ns).max(*pause);
+            let pause = pauses.entry(query.account()).or_default();
+            *pause = retry.unwrap_or_default().max(*pause);
             times.entry(query).and_modify(|earliest| *earliest = at.min(*earliest)).or_insert(at);
         }
         self.ended.retain(|query, _| times.contains_key(query));
@@ -67,14 +72,15 @@ impl TagLooks {
         let queue: BTreeSet<(UnixTime, TagQuery)> = times.into_iter().map(|(query, at)| (at, query)).collect();
         let (mut begun, mut next) = (Vec::new(), None::<UnixTime>);
         for (at, query) in queue {
-            let at = at.max(pauses.get(query.registry()).copied().unwrap_or_default());
-            let competes = |other: &TagQuery| {
-                other.registry() == query.registry()
-                    || other.token_stack.is_some() && other.token_stack == query.token_stack
-            };
+            let at = at.max(pauses.get(&query.account()).copied().unwrap_or_default());
+            let is_busy = self.running.len() >= MAX_RUNNING
+                || self.running.contains(&query)
+                || self.asking.iter().any(|other| registry(&other.image) == registry(&query.image))
+                || query.token_stack.is_some() && self.running.iter().any(|it| it.token_stack == query.token_stack);
             if at > now {
                 next = Some(next.map_or(at, |next| next.min(at)));
-            } else if self.running.len() < MAX_RUNNING && !self.running.iter().any(competes) {
+            } else if !is_busy {
+                self.asking.insert(query.clone());
                 self.running.insert(query.clone());
                 begun.push(query);
             }
@@ -82,8 +88,14 @@ impl TagLooks {
         (begun, next)
     }
 
-    /// Notes the end of a look, after its answer was stored.
+    /// Notes that the answer to a look was stored, so that its deployments do not delay other looks at the registry.
+    pub fn release_registry(&mut self, query: &TagQuery) {
+        self.asking.remove(query);
+    }
+
+    /// Notes the end of a look and of its deployments.
     pub fn end(&mut self, query: TagQuery, now: UnixTime) {
+        self.release_registry(&query);
         self.running.remove(&query);
         self.ended.insert(query, now);
     }
@@ -103,9 +115,12 @@ fn next_look(following: &FollowingService<'_>, last: UnixTime) -> UnixTime {
 
 /// The actions that store the answer to a look: a digest, or a failure. There are none if it is no news.
 pub fn record(state: &State, query: &TagQuery, answer: &Result<String, LookFailure>, now: UnixTime) -> Vec<Action> {
-    let changed = following::all(state).filter(|it| it.query() == *query).filter_map(|following| {
+    // Each service that a pause stops has to say so in its condition.
+    let is_pause = answer.as_ref().is_err_and(|failure| failure.pause.is_some());
+    let concerns = |own: TagQuery| own == *query || is_pause && own.account() == query.account();
+    let changed = following::all(state).filter(|it| concerns(it.query())).filter_map(|following| {
         let tag = match answer {
-            Ok(digest) => with_digest(&following, digest, now),
+            Ok(digest) => with_digest(state, &following, digest, now),
             Err(failure) => with_failure(following.tag.clone(), failure, now),
         };
         (tag != following.tag).then(|| Action::put(following.with_tag(tag)))
@@ -113,16 +128,25 @@ pub fn record(state: &State, query: &TagQuery, answer: &Result<String, LookFailu
     changed.collect()
 }
 
-fn with_digest(following: &FollowingService<'_>, digest: &str, now: UnixTime) -> FollowedTag {
+fn with_digest(state: &State, following: &FollowingService<'_>, digest: &str, now: UnixTime) -> FollowedTag {
     let mut tag = FollowedTag { error: String::new(), error_ns: 0, retry_ns: 0, ..following.tag.clone() };
+    let stack = following::stack_of(state, following.service);
+    if stack.is_some_and(|stack| stack.deployment(tag.stack_revision).is_some_and(|attempt| attempt.is_untried)) {
+        attempts::cancel(following.service, &mut tag, now);
+    }
     if tag.digest != digest {
         (tag.digest, tag.seen_ns, tag.refusal) = (digest.to_owned(), now.as_ns(), String::new());
+        (tag.stack_revision, tag.untried_ns) = (0, 0);
         if !matches!(following.status, TagStatus::Waiting(_)) {
             tag.moving_ns = now.as_ns();
         }
     }
-    if following::is_used(following.service, &tag) {
-        following::mark_used(&mut tag);
+    // A clock that was wrong must not lengthen the wait.
+    for stored_ns in [&mut tag.seen_ns, &mut tag.moving_ns, &mut tag.untried_ns] {
+        *stored_ns = now.as_ns().min(*stored_ns);
+    }
+    if attempts::is_used(following.service, &tag) {
+        attempts::mark_used(&mut tag);
     }
     tag
 }
@@ -130,8 +154,8 @@ fn with_digest(following: &FollowingService<'_>, digest: &str, now: UnixTime) ->
 fn with_failure(tag: FollowedTag, failure: &LookFailure, now: UnixTime) -> FollowedTag {
     FollowedTag {
         error: stored_text(&failure.error),
-        error_ns: if tag.error.is_empty() { now.as_ns() } else { tag.error_ns },
-        retry_ns: failure.pause.map_or(0, |pause| (now + pause.min(MAX_PAUSE)).as_ns()),
+        error_ns: if tag.error.is_empty() { now.as_ns() } else { tag.error_ns.min(now.as_ns()) },
+        retry_ns: failure.pause.map_or(0, |pause| (now + pause.clamp(SHORT_INTERVAL, MAX_PAUSE)).as_ns()),
         ..tag
     }
 }

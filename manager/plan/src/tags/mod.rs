@@ -7,9 +7,11 @@
 //! 2. [`record`] stores the answer in the services, if it is news. So a new leader knows since when a digest waits,
 //!    which ones are not deployed again, and how long a registry wants no request.
 //! 3. A digest is deployed right after a look that has confirmed it: [`deploy`] makes an update of the service, or a
-//!    revision of its stack (`manager/plan/src/stack/amendment.rs`). The same command marks the digest as used.
+//!    revision of its stack (`manager/plan/src/stack/amendment.rs`). The same command marks the digest as used,
+//!    until that attempt turns out not to count (`manager/plan/src/tags/attempts.rs`).
 //! 4. What waits or fails is a condition (`manager/plan/src/conditions/tags.rs`).
 
+pub(crate) mod attempts;
 mod deployment;
 pub(crate) mod following;
 mod looks;

@@ -83,7 +83,7 @@ pub(super) fn check_following(state: &State, spec: &ServiceSpec) -> Result<(), E
     }
     let lacks_tag = |(name, _): (&str, &str)| name.rsplit('/').next().is_some_and(|last| !last.contains(':'));
     let (why, hint) = if spec.is_job() {
-        ("nothing would try out the new image of a job, or roll it back", "remove the label")
+        ("nothing would try out the new image of a job, or roll it back", "label a service of its stack instead")
     } else if spec.task().container().image.split_once('@').is_some_and(lacks_tag) {
         ("the image has a digest and no tag", "give it a tag, or remove the label")
     } else if state.cluster().is_some() && !state.has_successors() {

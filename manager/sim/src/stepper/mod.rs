@@ -28,7 +28,7 @@ use crate::world::{ImageFault, NodeMachine, World};
 pub struct Stepper {
     /// In nanoseconds since 1970.
     pub now: i64,
-    /// By the name of the image.
+    /// By the name of the image, with or without its digest.
     pub image_faults: BTreeMap<String, ImageFault>,
     /// The nodes that acknowledge no assignments.
     pub slow_balancers: BTreeSet<String>,

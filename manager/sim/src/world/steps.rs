@@ -50,7 +50,8 @@ impl NodeMachine {
         let mut containers: Vec<_> = self.containers.values_mut().filter(|_| steps > 0).collect();
         containers.sort_by_key(|container| container.lifecycle.goal.desired < Desired::Stopped);
         for container in containers {
-            let fault = faults.get(container.workload.image()).copied();
+            let pinned = || faults.get(&skep_proto::image::pinned(container.workload.spec.container()));
+            let fault = faults.get(container.workload.image()).or_else(pinned).copied();
             batch.reports.extend(container.take_steps(steps, fault, &mut host));
         }
         self.containers.retain(|_, container| container.lifecycle.next() != Command::Forget);

@@ -466,6 +466,16 @@ fn the_login_of_a_token_serves_only_its_client_and_reaches_no_node() -> Result<(
     cluster.wait_for_tasks("n1", "shop_web", 1)?;
     assert_refused(run(bank, &format!("{create} bank_web HOST/private sleep 999")), "log in")?;
 
+    // A client without credentials names other images of the repository, and the stored login finds them.
+    for (tag, is_pinned) in [("2", false), ("3", true)] {
+        image_of(lab, "n1", &format!("{}/private:{tag}", registry.address), 1)?;
+        let pushed = run(root, &format!("push HOST/private:{tag}"))?;
+        let (_, digest) = pushed.split_once("digest: ").context("no digest")?;
+        run(root, &format!("rmi HOST/private:{tag}"))?;
+        let suffix = if is_pinned { format!("@{digest:.71}") } else { format!(":{tag}") };
+        run(("pipeline", shop.1), &format!("service update -d --image HOST/private{suffix} shop_web"))?;
+    }
+
     for server in ["localhost:9", "0x7f.1:9", "x@127.0.0.1:9", "169.254.169.254", &format!("{}:9", lab.address("n1")?)]
     {
         assert_refused(run(shop, &format!("{login} {server}")), "a grant for image").context(server.to_owned())?;

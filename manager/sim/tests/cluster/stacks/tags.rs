@@ -18,13 +18,39 @@ fn digest(number: u8) -> String {
     format!("sha256:{number:064}")
 }
 
-/// The name as `docker` writes it. The simulator selects faults by it.
+/// The name as `docker` writes it.
 fn image(number: u8) -> String {
     format!("web:1@{}", digest(number))
 }
 
 fn following(name: &str) -> StackService {
     with(service(name, &image(1)), |spec| label(spec, FOLLOW, "10m"))
+}
+
+/// A service as `skep stack deploy` sends it while the tag means this image.
+fn resolved(given: StackService, number: u8) -> StackService {
+    with(given, |spec| (container(spec).image, container(spec).image_digest) = ("web:1".to_owned(), digest(number)))
+}
+
+fn only_web(number: u8, replicas: u64) -> StackDocument {
+    document([with(resolved(following("web"), number), |spec| scale(spec, replicas))])
+}
+
+/// `migrate` has the image of `web`, and `seed` has the secret `key`.
+fn application(number: u8) -> StackDocument {
+    let web = after(resolved(following("web"), number), "migrate", DependencyCondition::Completed);
+    let proxy = after(service("proxy", "proxy"), "web", DependencyCondition::Healthy);
+    with_objects(document([resolved(job("migrate", ""), number), web, proxy, job("seed", "seed")]), "key", "first")
+}
+
+fn pinned(shop: &Shop, name: &str) -> String {
+    skep_proto::image::pinned(shop.service(name).unwrap().spec().task().container())
+}
+
+fn with_stack(document: StackDocument) -> Shop {
+    let mut shop = cluster();
+    shop.deploy(document);
+    shop
 }
 
 fn cluster() -> Shop {
@@ -43,11 +69,6 @@ fn without_stack() -> Shop {
 /// A new leader makes all looks that it may, and gets this answer to each. Returns their number.
 fn answer(shop: &mut Shop, answer: &Result<String, LookFailure>) -> usize {
     let (mut looks, now, mut count) = (TagLooks::default(), UnixTime::from_ns(shop.w.now), 0);
-    let commit = |shop: &mut Shop, actions: Vec<Action>| {
-        if !actions.is_empty() {
-            shop.commit(actions);
-        }
-    };
     loop {
         let (begun, _) = looks.begin(&shop.w.state, now);
         if begun.is_empty() {
@@ -55,12 +76,14 @@ fn answer(shop: &mut Shop, answer: &Result<String, LookFailure>) -> usize {
         }
         for query in begun {
             let news = tags::record(&shop.w.state, &query, answer, now);
-            commit(shop, news);
+            if !news.is_empty() {
+                shop.commit(news);
+            }
             if let Ok(digest) = answer {
-                for service in tags::due(&shop.w.state, &query, digest, now) {
+                for stack in tags::due(&shop.w.state, &query, digest, now) {
                     let mut ids = || Shop::next_id(&mut shop.ids);
-                    let prepared = tags::deploy(&shop.w.state, &service, &query, digest, now, &mut ids);
-                    commit(shop, prepared.commit);
+                    let commands = tags::deploy(&shop.w.state, &stack, &query, digest, now, &mut ids);
+                    commands.into_iter().for_each(|command| shop.commit(command.commit));
                 }
             }
             looks.end(query, now);
@@ -145,7 +168,11 @@ fn the_services_of_a_stack_get_a_digest_with_one_revision() {
     let mut shop = cluster();
     shop.deploy(with_objects(document([following("web"), following("worker"), service("db", "db")]), "x", "password"));
     let db = shop.tasks("db");
-    release(&mut shop, 2);
+    find(&mut shop, 0, 2);
+    let later = UnixTime::from_ns(shop.w.now + DELAY);
+    let query = TagLooks::default().begin(&shop.w.state, later).0.remove(0);
+    assert_eq!(tags::due(&shop.w.state, &query, &digest(2), later).len(), 1, "one dry run for both services");
+    find(&mut shop, DELAY, 2);
     let revision = shop.finish(2);
     assert!(revision.is_good() && revision.note.contains("web:1") && revision.changes.len() == 2, "{revision:#?}");
     assert_eq!((shop.image("web"), shop.image("worker"), shop.tasks("db")), (image(2), image(2), db));
@@ -171,6 +198,99 @@ fn the_services_of_a_stack_get_a_digest_with_one_revision() {
     shop.run(&DeployStackRequest { keeps_failure: true, ..broken });
     release(&mut shop, 4);
     assert_eq!(shop.stack().newest().unwrap().number, 8, "a stack that is half deployed waits for its user");
+}
+
+#[test]
+fn a_job_gets_a_digest_with_its_service_and_nothing_else_changes() {
+    let mut shop = with_stack(application(1));
+    find(&mut shop, 0, 2);
+    assert_eq!(shop.send(&request(application(2))).unwrap().decision(), DeployDecision::Unchanged);
+
+    // The job `seed` keeps the former version.
+    let (old, seed) = (shop.w.state.find_secret("key").unwrap(), shop.tasks("seed"));
+    let spec = SecretSpec { data: "updated".into(), ..old.spec().clone() };
+    shop.commit(skep_plan::versions::replace_secret(&shop.w.state, &old, spec, "updated-id", "").unwrap());
+    find(&mut shop, DELAY, 2);
+    assert!(shop.finish(2).changes.is_empty());
+    answer(&mut shop, &Ok(digest(2)));
+    shop.take_steps();
+    assert_eq!((pinned(&shop, "migrate"), pinned(&shop, "web")), (image(2), image(1)));
+
+    // The steps of these two have not been taken yet.
+    let scaled = [shop.id("web"), shop.id("proxy")];
+    scaled.iter().for_each(|id| shop.w.update(id, |spec| scale(spec, 2)));
+    assert!(shop.finish(3).is_good());
+    assert_eq!(scaled.map(|id| shop.w.service(&id).spec().replicas()), [Some(2); 2]);
+    assert_eq!((pinned(&shop, "web"), shop.tasks("seed")), (image(2), seed));
+}
+
+#[test]
+fn a_request_keeps_the_digest_of_its_stack_unless_that_has_failed() {
+    let mut shop = cluster();
+    assert!(!shop.run(&request(only_web(BAD, 1))).is_good());
+    shop.deploy(only_web(1, 1));
+    assert_eq!(pinned(&shop, "web"), image(1));
+
+    // The managers have stored a revision, and have taken no step yet.
+    find(&mut shop, 0, 2);
+    shop.w.skip(DELAY);
+    answer(&mut shop, &Ok(digest(2)));
+    let commit = DeployStackRequest { attempt: 1, ..request(only_web(2, 2)) };
+    assert!(shop.send(&commit).unwrap_err().to_string().contains("the commit has to wait"));
+    let survey = ServiceSurvey { image_digest: digest(3), image_refusal: "no command".into(), ..Default::default() };
+    let surveys = [("web".to_owned(), survey)].into();
+    assert!(shop.run(&DeployStackRequest { surveys, ..request(only_web(3, 2)) }).is_good());
+    assert_eq!(pinned(&shop, "web"), image(2));
+
+    let crash = |shop: &mut Shop, name: &str| {
+        shop.finish(1);
+        let task = shop.tasks(name).pop_first().unwrap();
+        shop.w.fail(&task);
+        (0..60).for_each(|_| shop.turn(500));
+    };
+    release(&mut shop, 3);
+    assert_eq!(pinned(&shop, "web"), image(3));
+    crash(&mut shop, "web");
+    release(&mut shop, 3);
+    assert_eq!(pinned(&shop, "web"), image(2), "a late failure is rolled back, and not tried again");
+
+    // A rollback would undo the revision of a user, who has not asked for that.
+    let with_db = |number| document([only_web(number, 2).services.remove(0), service("db", "db")]);
+    find(&mut shop, 0, 4);
+    shop.w.skip(DELAY);
+    shop.deploy(with_db(4));
+    find(&mut shop, 0, 4);
+    crash(&mut shop, "db");
+    assert!(shop.stack().newest().unwrap().failed_late && pinned(&shop, "web") == image(4));
+    shop.deploy(with_db(5));
+    assert_eq!(pinned(&shop, "web"), image(5));
+}
+
+#[test]
+fn a_digest_that_a_node_did_not_get_is_tried_again_after_a_pause() {
+    let shops = [without_stack(), with_stack(only_web(1, 1)), with_stack(application(1))];
+    for (row, mut shop) in shops.into_iter().enumerate() {
+        shop.w.image_faults.insert(image(2), ImageFault::Missing);
+        release(&mut shop, 2);
+        shop.until(500, |shop| shop.w.state.stacks().all(|stack| stack.deploying().is_none()));
+        shop.w.image_faults.clear();
+        find(&mut shop, 60 * SECOND, 2);
+        assert!(pinned(&shop, "web") == image(1) && reports(&shop.w, "gets the new image"), "row {row}");
+        find(&mut shop, 900 * SECOND, 2);
+        assert_eq!(pinned(&shop, "web"), image(2), "row {row}");
+    }
+}
+
+#[test]
+fn the_times_of_a_wrong_clock_do_not_lengthen_the_wait() {
+    let mut shop = without_stack();
+    find(&mut shop, 0, 2);
+    let (mut web, future_ns) = (shop.w.service("web").as_ref().clone(), shop.w.now + 1000 * DELAY);
+    let tag = web.followed_tag.as_mut().unwrap();
+    (tag.seen_ns, tag.retry_ns) = (future_ns, future_ns);
+    shop.commit(vec![Action::put(web)]);
+    release(&mut shop, 2);
+    assert_eq!(shop.image("web"), image(2));
 }
 
 #[test]
@@ -212,13 +332,25 @@ fn a_registry_gets_one_look_for_each_tag_and_login_and_none_during_its_pause() {
 
     assert_eq!(answer(&mut shop, &Err(LookFailure::because("it is down"))), 4);
     assert!(reports(&shop.w, "service same does not follow web:1: it is down"));
-    let pause = Err(LookFailure { error: "429".to_owned(), pause: Some(Duration::from_secs(600)) });
-    assert_eq!(answer(&mut shop, &pause), 2, "one for each registry");
+    let pause = |seconds| Err(LookFailure { error: "429".to_owned(), pause: Some(Duration::from_secs(seconds)) });
+    assert_eq!(answer(&mut shop, &pause(0)), 3, "one for each registry and login");
+    assert_eq!(answer(&mut shop, &pause(0)), 0, "each pause has a minute");
+    shop.w.skip(60 * SECOND);
+    assert_eq!(answer(&mut shop, &pause(600)), 3);
+    assert!(reports(&shop.w, "service tag does not follow web:2: 429"));
+    shop.w.update("login", |spec| container(spec).image = "web:3".to_owned());
     shop.w.skip(599 * SECOND);
     assert_eq!(answer(&mut shop, &Ok(digest(1))), 0);
     shop.w.skip(SECOND);
     assert_eq!(answer(&mut shop, &Ok(digest(1))), 4);
     assert!(!reports(&shop.w, "does not follow web"));
+
+    // A look that still deploys does not occupy its registry.
+    let (mut looks, now) = (TagLooks::default(), UnixTime::from_ns(shop.w.now));
+    let first = looks.begin(&shop.w.state, now).0;
+    first.iter().for_each(|query| looks.release_registry(query));
+    let second = looks.begin(&shop.w.state, now).0;
+    assert!(first.len() == 2 && second.len() == 1 && !first.contains(&second[0]));
 }
 
 #[test]
