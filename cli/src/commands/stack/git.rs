@@ -52,7 +52,7 @@ mod tests {
     async fn no_program_of_a_repository_is_run() -> anyhow::Result<()> {
         let directory = tempfile::tempdir()?;
         let script = "export HOME=$PWD && git init -q && echo '* filter=x' >.gitattributes && git add . && \
-                      git -c user.name=a -c user.email=a@b commit -qm a && touch -d 2001-01-01 .gitattributes && \
+                      git -c user.name=a -c user.email=a@b commit -qm a && touch -t 200101010000 .gitattributes && \
                       git config filter.x.clean 'touch ran; cat' && git config core.fsmonitor 'touch ran'";
         anyhow::ensure!(Command::new("sh").args(["-c", script]).current_dir(&directory).status().await?.success());
         assert!(commit(directory.path()).await.is_some_and(|id| !id.ends_with("-dirty")));
