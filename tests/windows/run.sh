@@ -55,7 +55,7 @@ trap 'exit 1' INT TERM
 wineboot --init 2>/dev/null
 random=$WINEPREFIX/drive_c/windows/system32/bcryptprimitives.dll
 [ -e "$random" ] || x86_64-w64-mingw32-gcc -shared -o "$random" tests/windows/random.c
-INSTA_WORKSPACE_ROOT=$PWD CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER=wine scripts/client.sh test $target
+TZ=Europe/Berlin INSTA_WORKSPACE_ROOT=$PWD CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER=wine scripts/client.sh test $target
 # Its sockets belong to the network of the process that has started it.
 wineserver --kill || true
 wineserver --wait

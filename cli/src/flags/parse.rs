@@ -476,6 +476,9 @@ mod tests {
         assert!(timestamp("10m").unwrap().parse::<f64>().unwrap() > 1.7e9);
         assert!(timestamp("2023-11-14").unwrap().starts_with("1699"));
         assert!(timestamp("yesterday").is_err());
+        // Without a feature of jiff, the local zone is silently UTC. A container with Linux may really have none.
+        #[cfg(not(target_os = "linux"))]
+        TimeZone::try_system().unwrap();
     }
 
     #[test]
