@@ -1,4 +1,5 @@
-//! Contexts: names for nodes. The files are shared with the `docker` command.
+//! Contexts: names for nodes. They are shared with the `docker` command, but each program has its own selection: over
+//! ssh, `docker` would reach the server's Docker engine, and not Skep.
 
 use std::path::PathBuf;
 
@@ -14,6 +15,9 @@ use crate::user_config::{self, UserConfig};
 
 /// The context that is used if the user has selected none.
 pub(crate) const DEFAULT: &str = "default";
+
+/// The file in the configuration directory that has the name of the selected context.
+const SELECTION: &str = "skep-context.json";
 
 /// The content of a context's `meta.json`.
 #[derive(Default, Serialize, Deserialize)]
@@ -97,16 +101,16 @@ pub(crate) fn host_of_environment() -> Option<String> {
     hosts.find(|host| !host.is_empty())
 }
 
-/// The current context, from the environment or the user's settings.
+/// The current context: that of the environment, or else the selected one.
 pub(crate) fn current() -> Result<String> {
     if host_of_environment().is_some() {
         return Ok(DEFAULT.to_owned());
     }
-    let chosen = match std::env::var("DOCKER_CONTEXT") {
-        Ok(name) => name,
-        Err(_) => UserConfig::read()?.current_context().to_owned(),
-    };
-    Ok(if chosen.is_empty() { DEFAULT.to_owned() } else { chosen })
+    std::env::var("DOCKER_CONTEXT").ok().filter(|name| !name.is_empty()).map_or_else(selected, Ok)
+}
+
+fn selected() -> Result<String> {
+    Ok(user_config::read_json(&user_config::directory()?.join(SELECTION))?.unwrap_or_else(|| DEFAULT.to_owned()))
 }
 
 /// The address of a context; `None`: of the current one.
@@ -127,11 +131,9 @@ pub(crate) fn all() -> Result<Vec<ContextFile>> {
     Ok(contexts)
 }
 
-/// Makes a context the current one.
+/// Selects a context for Skep.
 pub(crate) fn choose(name: &str) -> Result<()> {
-    let mut settings = UserConfig::read()?;
-    settings.set_current_context(if name == DEFAULT { "" } else { name });
-    settings.write()
+    user_config::write_json(&user_config::directory()?.join(SELECTION), &name)
 }
 
 /// Stores a new context. `docker`: `host=ADDRESS`, and for TLS `,ca=FILE,cert=FILE,key=FILE`.
@@ -173,13 +175,22 @@ pub(crate) fn create(name: &str, description: &str, docker: &str) -> Result<()> 
     user_config::write_json(&directories.meta.join("meta.json"), &context)
 }
 
-/// Removes a context. `force`: even the current one.
+/// Removes a context. `force`: even one that Skep or `docker` has selected.
 pub(crate) fn remove(name: &str, force: bool) -> Result<()> {
     ensure!(name != DEFAULT, "context \"default\" cannot be removed");
     read::<ContextFile>(name)?;
-    if current()? == name {
-        ensure!(force, "context {name:?} is in use: select another one with skep context use, or give --force");
+    let mut docker = UserConfig::read()?;
+    let (is_own, is_dockers) = (selected()? == name, docker.current_context() == name);
+    for (program, is_used) in [("skep", is_own), ("docker", is_dockers)] {
+        let hint = format!("select another one with `{program} context use`, or give --force");
+        ensure!(force || !is_used, Hinted::new(format!("context {name:?} is in use"), hint));
+    }
+    if is_own {
         choose(DEFAULT)?;
+    }
+    if is_dockers {
+        docker.clear_current_context();
+        docker.write()?;
     }
     let Directories { meta, tls } = Directories::of(name)?;
     for directory in [meta, tls] {

@@ -10,7 +10,7 @@ use skep_common::Hinted;
 use skep_common::path::HOME_VARIABLE;
 use skep_common::token::{PREFIX, TokenText};
 
-/// The member with the name of the current context.
+/// The member with the name of the current context of `docker`.
 const CURRENT_CONTEXT: &str = "currentContext";
 
 /// The content of `config.json`.
@@ -36,14 +36,14 @@ impl UserConfig {
         Ok(Self { path, config })
     }
 
-    /// The context that the user has selected; empty for the default one.
+    /// The context that `docker` uses; empty for the default one.
     pub(crate) fn current_context(&self) -> &str {
         self.config[CURRENT_CONTEXT].as_str().unwrap_or_default()
     }
 
-    /// Selects a context.
-    pub(crate) fn set_current_context(&mut self, name: &str) {
-        self.config[CURRENT_CONTEXT] = name.into();
+    /// Lets `docker` use its default context.
+    pub(crate) fn clear_current_context(&mut self) {
+        self.config[CURRENT_CONTEXT] = "".into();
     }
 
     /// Writes the file atomically.

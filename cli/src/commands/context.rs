@@ -35,7 +35,7 @@ pub(crate) enum Command {
     },
     /// Print the name of the current context
     Show,
-    /// Set the current context
+    /// Set the current context of skep; docker keeps its own
     Use {
         /// Name
         name: String,

@@ -76,7 +76,7 @@ impl ServerAddress {
             contexts::create(name, "", &format!("host={}", self.url))?;
         }
         contexts::choose(name)?;
-        line(format!("The context {name} is selected, also for `docker`. Next: skep stack deploy NAME"))?;
+        line(format!("The context {name} is selected. Next: skep stack deploy NAME"))?;
         if contexts::current()? != *name {
             warning("SKEP_HOST, DOCKER_HOST or DOCKER_CONTEXT selects another node: unset it");
         }

@@ -177,6 +177,7 @@ fn a_laptop_makes_a_swarm_of_an_empty_server(cluster: &Cluster, release: &Releas
     ensure!(said.contains("the swarm is initialized") && !said.contains("installing"), "{said}");
     let said = laptop(&init("dist"))?;
     ensure!(said.contains("is a manager already") && said.contains("is selected"), "{said}");
+    ensure!(!settings.join("config.json").exists(), "the settings of `docker` were changed");
     let format = "{{.Name}} {{.Swarm.Cluster.Spec.Orchestration.TaskHistoryRetentionLimit}}";
     let said = laptop(&format!("info --format '{format}'"))?;
     ensure!(said.trim() == "outside 7", "{said}");
