@@ -60,6 +60,11 @@ impl NodeArgs {
         self.host.is_some() || self.context.is_some()
     }
 
+    /// The same flags, but without one that names the node, the current context is ignored.
+    pub(crate) fn or_default_host(self) -> Self {
+        if self.is_given() { self } else { Self { host: Some(contexts::default_host()), ..self } }
+    }
+
     /// The node's address, with the user's token.
     pub(crate) fn address(self) -> Result<NodeAddress> {
         let address = self.bare_address()?;

@@ -61,8 +61,7 @@ impl ContextFile {
 
     /// The default context, which has no file.
     fn of_environment() -> Self {
-        let host = host_of_environment().unwrap_or_else(|| DEFAULT_HOST.to_owned());
-        let endpoints = Endpoints { docker: DockerEndpoint { host, skip_tls_verify: None } };
+        let endpoints = Endpoints { docker: DockerEndpoint { host: default_host(), skip_tls_verify: None } };
         Self { name: DEFAULT.to_owned(), metadata: Some(Metadata::default()), endpoints }
     }
 }
@@ -99,6 +98,11 @@ pub(crate) fn read<T: DeserializeOwned>(name: &str) -> Result<T> {
 pub(crate) fn host_of_environment() -> Option<String> {
     let mut hosts = ["SKEP_HOST", "DOCKER_HOST"].into_iter().filter_map(|name| std::env::var(name).ok());
     hosts.find(|host| !host.is_empty())
+}
+
+/// The address of the default context.
+pub(crate) fn default_host() -> String {
+    host_of_environment().unwrap_or_else(|| DEFAULT_HOST.to_owned())
 }
 
 /// The current context: that of the environment, or else the selected one.

@@ -124,7 +124,10 @@ fn run(cli: Cli) -> Result<ExitCode> {
             runtime()?.block_on(commands::swarm::init_server(server, args)).map(|()| ExitCode::SUCCESS)
         }
         command => {
-            let client = Client::new(cli.node.address()?).on_warning(ui::output::warning);
+            // A client that comes over ssh means this machine, whichever context the user has selected here.
+            let is_relay = matches!(command, Command::System(commands::system::Command::DialStdio));
+            let node = if is_relay { cli.node.or_default_host() } else { cli.node };
+            let client = Client::new(node.address()?).on_warning(ui::output::warning);
             runtime()?.block_on(run_on_node(&client, command))
         }
     }

@@ -69,7 +69,8 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
     let shell = |script: &str| succeeds(cluster.lab.exec(OUTSIDE, "sh")?.env_remove("SKEP_HOST").args(["-c", script]));
     let mut prepare = cluster.lab.exec(OUTSIDE, "sh")?;
     prepare.args(["-c", include_str!("install/machine.sh"), "sh", &format!("skep-lab-{}/outside", cluster.name())]);
-    succeeds(prepare.arg(release.path("user.pub")).arg(sshd).arg(release.path("host")))?;
+    // The server has the contexts of the laptop. So it soon has one selected that leads to itself, and must ignore it.
+    succeeds(prepare.args([release.path("user.pub"), sshd, release.path("host"), release.path("docker")]))?;
 
     let machine = format!("root@{}", cluster.lab.address(OUTSIDE)?);
 
@@ -177,6 +178,7 @@ fn a_laptop_makes_a_swarm_of_an_empty_server(cluster: &Cluster, release: &Releas
     ensure!(said.contains("the swarm is initialized") && !said.contains("installing"), "{said}");
     let said = laptop(&init("dist"))?;
     ensure!(said.contains("is a manager already") && said.contains("is selected"), "{said}");
+    ensure!(!said.contains("starting the daemon"), "{said}");
     ensure!(!settings.join("config.json").exists(), "the settings of `docker` were changed");
     let format = "{{.Name}} {{.Swarm.Cluster.Spec.Orchestration.TaskHistoryRetentionLimit}}";
     let said = laptop(&format!("info --format '{format}'"))?;

@@ -1,5 +1,6 @@
 # Makes the machine of a lab look like a new installation: what is written below /etc, /usr and /var stays in memory, and ends with
 # the machine. $1: the cgroup for containers. $2: the public key that may log in. $3: the directory with sshd. $4: its host key.
+# $5: the directory with the contexts of those who log in.
 set -eu
 mount -t tmpfs tmpfs /mnt
 mkdir /mnt/var
@@ -31,7 +32,7 @@ start() {
     program=$(sed -n 's/^ExecStart=\([^ ]*\) .*/\1/p' "$unit")
     setsid "$program" daemon < /dev/null >> /run/daemon.log 2>&1 &
     echo $! > /run/daemon
-    until "$program" version > /dev/null 2>&1; do running || exit 1; sleep 0.05; done
+    until "$program" --context default version > /dev/null 2>&1; do running || exit 1; sleep 0.05; done
 }
 stop() {
     running || return
@@ -60,4 +61,4 @@ chmod 600 /mnt/host_key
 export LD_LIBRARY_PATH="$3/usr/lib/$(uname -m)-linux-gnu:$3/lib/$(uname -m)-linux-gnu"
 exec "$3/usr/sbin/sshd" -f /dev/null -h /mnt/host_key -o UsePAM=no -o StrictModes=no -o PidFile=none \
     -o AuthorizedKeysFile=/mnt/authorized_keys -E /run/sshd.log \
-    -o SetEnv=PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+    -o "SetEnv=PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin DOCKER_CONFIG=$5"
