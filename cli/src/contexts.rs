@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -140,36 +140,25 @@ pub(crate) fn choose(name: &str) -> Result<()> {
     user_config::write_json(&user_config::directory()?.join(SELECTION), &name)
 }
 
-/// Stores a new context. `docker`: `host=ADDRESS`, and for TLS `,ca=FILE,cert=FILE,key=FILE`.
-pub(crate) fn create(name: &str, description: &str, docker: &str) -> Result<()> {
+/// Whether a new context can have this name.
+pub(crate) fn is_valid_name(name: &str) -> bool {
     let valid = |b: u8| b.is_ascii_alphanumeric() || b"_.+-".contains(&b);
-    ensure!(
-        name.len() > 1 && name.bytes().all(valid) && name.as_bytes()[0].is_ascii_alphanumeric() && name != DEFAULT,
-        "invalid name {name:?}: use letters, digits, and after the first one also _ . + -"
-    );
+    name.len() > 1 && name.bytes().all(valid) && name.as_bytes()[0].is_ascii_alphanumeric() && name != DEFAULT
+}
+
+/// Stores a new context, with copies of the files for TLS.
+pub(crate) fn create(name: &str, description: &str, host: &str, tls: Option<Certificates>) -> Result<()> {
+    ensure!(is_valid_name(name), "invalid name {name:?}: use letters, digits, and after the first one also _ . + -");
     let directories = Directories::of(name)?;
     ensure!(!directories.meta.exists(), Hinted::new(format!("context {name:?} already exists"), "remove it first"));
-    let (mut host, mut ca, mut cert, mut key) = ("", None, None, None);
-    for option in docker.split(',') {
-        match option.split_once('=') {
-            Some(("host", value)) => host = value,
-            Some(("ca", file)) => ca = Some(file),
-            Some(("cert", file)) => cert = Some(file),
-            Some(("key", file)) => key = Some(file),
-            _ => bail!("unknown option {option:?}: use host=, ca=, cert= and key="),
-        }
-    }
     NodeAddress::parse(host, None)?;
-    match (ca, cert, key) {
-        (None, None, None) => {}
-        (Some(ca), Some(cert), Some(key)) => {
-            let read = |path: &str| input::read(path).with_context(|| format!("{path} can't be read"));
-            let to = directories.certificates();
-            for (path, content) in [(to.authority, read(ca)?), (to.certificate, read(cert)?), (to.key, read(key)?)] {
-                user_config::write(&path, &content)?;
-            }
+    if let Some(Certificates { authority, certificate, key }) = tls {
+        let read = |path: PathBuf| input::read(&path).with_context(|| format!("{} can't be read", path.display()));
+        let to = directories.certificates();
+        let files = [(to.authority, read(authority)?), (to.certificate, read(certificate)?), (to.key, read(key)?)];
+        for (path, content) in files {
+            user_config::write(&path, &content)?;
         }
-        _ => bail!("TLS needs all three options: ca=, cert= and key="),
     }
     let context = ContextFile {
         name: name.to_owned(),

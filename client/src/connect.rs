@@ -40,6 +40,9 @@ pub enum AddressError {
     /// An ssh address has no host.
     #[error("the host name is missing")]
     NoHost,
+    /// The port of an ssh address is not a number.
+    #[error("the port in {0:?} is not valid: give a number up to 65535")]
+    Port(String),
     /// An ssh address has a password.
     #[error("ssh:// does not support passwords: use a key")]
     Password,
@@ -172,7 +175,7 @@ impl NodeAddress {
                     None => Transport::Tcp(authority),
                 }
             }
-            Some(("ssh", _)) => Transport::Ssh(ssh_arguments(host)?, Secret::default()),
+            Some(("ssh", _)) => Transport::Ssh(SshAddress::parse(host)?.arguments(), Secret::default()),
             _ => return Err(AddressError::Scheme(host.to_owned())),
         };
         Ok(Self { transport, token: None, host: host.to_owned() })
@@ -285,29 +288,54 @@ impl AsyncWrite for ChildInput {
     }
 }
 
-/// Arguments for `ssh`: runs `skep system dial-stdio` on the remote host, which forwards the connection to its socket.
-fn ssh_arguments(host: &str) -> Result<Vec<String>, AddressError> {
-    let uri: Uri = host.parse().map_err(|error| AddressError::Uri(host.to_owned(), error))?;
-    let authority = uri.authority().ok_or(AddressError::NoHost)?;
-    let user = authority.as_str().rsplit_once('@').map(|(user, _)| user);
-    if user.is_some_and(|user| user.contains(':')) {
-        return Err(AddressError::Password);
-    }
-    let mut arguments = vec!["-T".to_owned()];
-    for (flag, value) in [("-l", user.map(str::to_owned)), ("-p", authority.port().map(|port| port.to_string()))] {
-        arguments.extend(value.into_iter().flat_map(|value| [flag.to_owned(), value]));
-    }
-    arguments.extend(["--".to_owned(), authority.host().trim_matches(['[', ']']).to_owned(), "skep".to_owned()]);
-    let socket = uri.path().trim_end_matches('/');
-    if !socket.is_empty() {
-        let plain = |b: u8| b.is_ascii_alphanumeric() || b"/._-".contains(&b);
-        if !socket.bytes().all(plain) {
+/// The parts of `ssh://[USER@]HOST[:PORT][/SOCKET]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SshAddress {
+    /// `None`: the settings of ssh decide.
+    pub user: Option<String>,
+    /// A name or an address, without the brackets of IPv6.
+    pub host: String,
+    /// `None`: the settings of ssh decide.
+    pub port: Option<u16>,
+    /// The path of the daemon's socket on that machine. `None`: the default one.
+    pub socket: Option<String>,
+}
+
+impl SshAddress {
+    /// Parses an address that begins with `ssh://`.
+    pub fn parse(text: &str) -> Result<Self, AddressError> {
+        let uri: Uri = text.parse().map_err(|error| AddressError::Uri(text.to_owned(), error))?;
+        if uri.scheme_str() != Some("ssh") {
+            return Err(AddressError::Scheme(text.to_owned()));
+        }
+        let authority = uri.authority().filter(|it| !it.host().is_empty()).ok_or(AddressError::NoHost)?;
+        let (user, place) = authority.as_str().rsplit_once('@').unwrap_or(("", authority.as_str()));
+        if user.contains(':') {
+            return Err(AddressError::Password);
+        }
+        if place != authority.host() && authority.port().is_none() {
+            return Err(AddressError::Port(place.to_owned()));
+        }
+        let socket = uri.path().trim_end_matches('/');
+        if !socket.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-".contains(&b)) {
             return Err(AddressError::SocketPath(socket.to_owned()));
         }
-        arguments.extend(["--host".to_owned(), format!("unix://{socket}")]);
+        let given = |part: &str| (!part.is_empty()).then(|| part.to_owned());
+        let host = authority.host().trim_matches(['[', ']']).to_owned();
+        Ok(Self { user: given(user), host, port: authority.port_u16(), socket: given(socket) })
     }
-    arguments.extend(["system", "dial-stdio"].map(str::to_owned));
-    Ok(arguments)
+
+    /// Arguments for `ssh`: runs `skep system dial-stdio` on the host, which forwards the connection to its socket.
+    fn arguments(self) -> Vec<String> {
+        let option = |flag: &str, value: Option<String>| value.map_or(Vec::new(), |value| vec![flag.to_owned(), value]);
+        let mut arguments = vec!["-T".to_owned()];
+        arguments.extend(option("-l", self.user));
+        arguments.extend(option("-p", self.port.map(|port| port.to_string())));
+        arguments.extend(["--".to_owned(), self.host, "skep".to_owned()]);
+        arguments.extend(option("--host", self.socket.map(|socket| format!("unix://{socket}"))));
+        arguments.extend(["system", "dial-stdio"].map(str::to_owned));
+        arguments
+    }
 }
 
 #[cfg(test)]
@@ -331,7 +359,7 @@ mod tests {
         ] {
             assert_eq!(NodeAddress::parse(host, tls.then(|| certificates.clone()))?.transport, transport, "{host}");
         }
-        for host in ["", "ssh://", "ssh://a:b@h", "ssh://h/$(reboot)", "/run/x.sock", "npipe://x"] {
+        for host in ["", "ssh://", "ssh://a:b@h", "ssh://h:x", "ssh://h/$(reboot)", "/run/x.sock", "npipe://x"] {
             assert!(NodeAddress::parse(host, None).is_err(), "{host}");
         }
         Ok(())

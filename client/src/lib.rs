@@ -38,7 +38,7 @@ pub mod volumes;
 
 use http::Method;
 
-pub use connect::{AddressError, Certificates, ConnectError, DEFAULT_HOST, NodeAddress, Secret, Stream};
+pub use connect::{AddressError, Certificates, ConnectError, DEFAULT_HOST, NodeAddress, Secret, SshAddress, Stream};
 pub use error::{Error, OrNone, Result, rename_commands};
 pub use filters::{FilterError, Filters};
 pub use logs::LogOptions;

@@ -1,7 +1,8 @@
 //! `skep context`: names for nodes.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use clap::Subcommand;
+use skep_client::Certificates;
 
 use crate::contexts::{self, ContextFile, choose, current, read};
 use crate::ui::output::{self, ListArgs, line};
@@ -56,7 +57,8 @@ pub(crate) enum Command {
 pub(crate) fn run(command: Command) -> Result<()> {
     match command {
         Command::Create { name, description, docker } => {
-            contexts::create(&name, &description, &docker).and_then(|()| line(name))
+            let (host, tls) = parse_endpoint(&docker)?;
+            contexts::create(&name, &description, host, tls).and_then(|()| line(name))
         }
         Command::Ls(args) => ls(&args),
         Command::Inspect { format, mut names } => {
@@ -75,6 +77,27 @@ pub(crate) fn run(command: Command) -> Result<()> {
         Command::Rm { force, names } => {
             names.iter().try_for_each(|name| contexts::remove(name, force).and_then(|()| line(name)))
         }
+    }
+}
+
+/// Parses `host=ADDRESS`, and for TLS `,ca=FILE,cert=FILE,key=FILE`.
+fn parse_endpoint(options: &str) -> Result<(&str, Option<Certificates>)> {
+    let (mut host, mut ca, mut cert, mut key) = ("", None, None, None);
+    for option in options.split(',') {
+        match option.split_once('=') {
+            Some(("host", value)) => host = value,
+            Some(("ca", file)) => ca = Some(file.into()),
+            Some(("cert", file)) => cert = Some(file.into()),
+            Some(("key", file)) => key = Some(file.into()),
+            _ => bail!("unknown option {option:?}: use host=, ca=, cert= and key="),
+        }
+    }
+    match (ca, cert, key) {
+        (None, None, None) => Ok((host, None)),
+        (Some(authority), Some(certificate), Some(key)) => {
+            Ok((host, Some(Certificates { authority, certificate, key })))
+        }
+        _ => bail!("TLS needs all three options: ca=, cert= and key="),
     }
 }
 

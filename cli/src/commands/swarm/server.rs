@@ -1,7 +1,7 @@
 //! The server of `skep swarm init ssh://root@SERVER`, and the context that is stored for it.
 
-use anyhow::{Context as _, Result, ensure};
-use skep_client::{Client, NodeAddress};
+use anyhow::{Context as _, Result, bail, ensure};
+use skep_client::{Client, NodeAddress, SshAddress};
 use skep_common::Hinted;
 
 use crate::contexts;
@@ -26,30 +26,16 @@ pub(super) struct ServerContext {
 
 impl ServerAddress {
     pub(super) fn parse(text: &str) -> Result<Self> {
-        Self::parts(text.trim_end_matches('/'))
-            .context("write it like ssh://root@203.0.113.5 or ssh://root@server:2222")
-    }
-
-    fn parts(url: &str) -> Option<Self> {
-        let authority = url.strip_prefix("ssh://")?;
-        let (user, place) = authority.split_at(authority.find('@').map_or(0, |at| at + 1));
-        let (host, port) = match place.rsplit_once(':').filter(|_| !place.ends_with(']')) {
-            Some((host, port)) => (host, Some(port.parse::<u16>().ok()?)),
-            None => (place, None),
+        let Ok(SshAddress { user, host, port, socket: None }) = SshAddress::parse(text) else {
+            bail!("write it like ssh://root@203.0.113.5 or ssh://root@server:2222");
         };
-        let host = host.trim_matches(['[', ']']);
-        let is_plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "._-:".contains(c));
-        if host.is_empty() || !is_plain(host) || !is_plain(user.trim_end_matches('@')) || user == "@" {
-            return None;
-        }
-        NodeAddress::parse(url, None).ok()?;
-        let name = place.replace(['[', ']'], "").replace(':', "-");
-        let is_valid = name.len() > 1 && name.starts_with(char::is_alphanumeric) && name != contexts::DEFAULT;
-        Some(Self {
-            url: url.to_owned(),
-            target: format!("{user}{host}"),
+        let name = port.map_or_else(|| host.clone(), |port| format!("{host}-{port}"));
+        let name = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c), "-");
+        Ok(Self {
+            url: text.trim_end_matches('/').to_owned(),
+            target: user.map_or_else(|| host.clone(), |user| format!("{user}@{host}")),
             ssh_options: port.iter().map(|port| format!("Port={port}")).collect(),
-            name: if is_valid { name } else { format!("ssh-{name}") },
+            name: if contexts::is_valid_name(&name) { name } else { format!("ssh-{name}") },
         })
     }
 
@@ -73,7 +59,7 @@ impl ServerAddress {
             Hinted::new("the swarm exists, but this user can't reach its daemon", hint)
         })?;
         if !exists {
-            contexts::create(name, "", &format!("host={}", self.url))?;
+            contexts::create(name, "", &self.url, None)?;
         }
         contexts::choose(name)?;
         line(format!("The context {name} is selected. Next: skep stack deploy NAME"))?;
@@ -100,8 +86,7 @@ mod tests {
             let server = ServerAddress::parse(text)?;
             assert_eq!((&*server.target, &*server.ssh_options.concat(), &*server.name), (target, options, name));
         }
-        for text in ["root@h", "tcp://h", "ssh://", "ssh://@h", "ssh://a:b@h", "ssh://h:x", "ssh://h/s", "ssh://h,ca=x"]
-        {
+        for text in ["root@h", "tcp://h", "ssh://", "ssh://:22", "ssh://a:b@h", "ssh://h:x", "ssh://h/s"] {
             assert!(ServerAddress::parse(text).is_err(), "{text}");
         }
         Ok(())
