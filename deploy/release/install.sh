@@ -21,6 +21,7 @@ of_docker='used by dockerd|port 4789/udp|through (docker|br-)'
 usage() {
     cat <<END
 usage: sh install.sh [--yes] [--docker | --no-docker] [--force] [FROM]
+       sh install.sh --unpack=FILE [FROM]
        sh install.sh --remove [--yes]
        sh install.sh --purge [--yes]
 
@@ -32,6 +33,7 @@ the environment variable SKEP_RELEASES names the address.
   --docker     also make the command docker, a link to skep (default: ask, if there is none)
   --no-docker  don't make it
   --force      install although \`skep doctor\` finds that this machine can't be a node
+  --unpack     only write the program to FILE; \`skep node add\` checks and installs it itself
   --remove     end all containers and remove the program; images, volumes and settings stay
   --purge      remove them as well
 END
@@ -142,7 +144,6 @@ copy_files() {
 }
 
 install_release() {
-    get_release
     [ ! -e /usr/bin/skep ] || fail "Skep is installed as a package here: install the new package instead"
     old=
     [ ! -x "$program" ] || old=$("$program" --version | cut -d ' ' -f 2)
@@ -232,6 +233,7 @@ while [ $# -gt 0 ]; do
         --docker) docker=yes ;;
         --no-docker) docker=no ;;
         --force) force=yes ;;
+        --unpack=*) action=unpack to=${1#*=} ;;
         --remove) action=remove ;;
         --purge) action=purge ;;
         --help | -h) usage; exit 0 ;;
@@ -242,7 +244,8 @@ while [ $# -gt 0 ]; do
 done
 
 [ "$(id -u)" -eq 0 ] || fail "run this as root: sudo sh install.sh"
-if [ "$action" != install ]; then remove; exit 0; fi
+case $action in remove | purge) remove; exit 0 ;; esac
 files=$(mktemp -d)
 trap 'rm -rf "$files"' EXIT
-install_release
+get_release
+if [ "$action" = unpack ]; then install -D -m 755 "$new/bin/skep" "$to"; else install_release; fi

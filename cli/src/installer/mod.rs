@@ -5,7 +5,7 @@
 
 mod ssh;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
@@ -86,9 +86,8 @@ struct MachineFacts {
     architecture: String,
     system: String,
     has_systemd: bool,
-    /// The installed program, and its version.
+    /// The path of the installed program.
     program: String,
-    version: String,
     /// Whether a daemon answers on the machine.
     is_running: bool,
     /// The machine's address towards the manager, or else that of the ssh connection.
@@ -107,7 +106,6 @@ impl MachineFacts {
             system: value("system"),
             has_systemd: value("systemd") == "yes",
             program: value("program"),
-            version: value("version").split(' ').nth(1).unwrap_or_default().to_owned(),
             is_running: value("running") == "yes",
             address: value("address"),
         }
@@ -122,7 +120,6 @@ echo "system=${{PRETTY_NAME:-Linux}}"
 [ -d /run/systemd/system ] && echo systemd=yes
 program=$(command -v skep || {{ [ -x {PROGRAM} ] && echo {PROGRAM}; }})
 echo "program=$program"
-[ -n "$program" ] && echo "version=$($program --version)"
 [ -n "$program" ] && $program --context default version >/dev/null 2>&1 && echo running=yes
 address=$(ip route get {manager} 2>/dev/null | sed -n 's/.* src \([^ ]*\).*/\1/p' | head -n 1)
 [ -n "$address" ] || address=$(echo "$SSH_CONNECTION" | cut -d ' ' -f 3)
@@ -136,6 +133,8 @@ echo "address=$address""#
 enum SetupStep {
     /// Install the program, if it finds that the machine can be a node.
     Install(ProgramSource),
+    /// Let the program that is there find whether the machine can be a node.
+    Check,
     /// Install the unit if it is missing, and start the daemon.
     Start,
 }
@@ -156,6 +155,8 @@ fn plan(facts: &MachineFacts, offer: &ProgramOffer) -> Result<Vec<SetupStep>, Hi
             return Err(Hinted::new(message, hint));
         };
         steps.push(SetupStep::Install(source));
+    } else if !facts.is_running {
+        steps.push(SetupStep::Check);
     }
     if !facts.is_running {
         if !facts.has_systemd {
@@ -189,16 +190,8 @@ impl PreparedMachine {
         say(target, &format!("{}, {}", facts.system, facts.architecture))?;
         for step in &steps {
             match step {
-                SetupStep::Install(ProgramSource::Own) => {
-                    let own = std::env::current_exe().context("the path of this program can't be read")?;
-                    install(&ssh, &own, target).await?;
-                }
-                SetupStep::Install(ProgramSource::File(file)) => install(&ssh, file, target).await?,
-                SetupStep::Install(ProgramSource::Release(address)) => {
-                    say(target, &format!("installing the release {address}"))?;
-                    let script = format!("SKEP_RELEASES={} sh -s -- --yes --no-docker >&2", quoted(address));
-                    ssh.feed(&script, INSTALL_SCRIPT.as_bytes()).await?;
-                }
+                SetupStep::Install(source) => install(&ssh, source, target).await?,
+                SetupStep::Check => check(&ssh, &facts.program, target).await?,
                 SetupStep::Start => {
                     say(target, "starting the daemon")?;
                     start(&ssh).await?;
@@ -223,12 +216,9 @@ impl PreparedMachine {
         Client::new(self.ssh.api(self.program())).on_warning(warning)
     }
 
-    /// Fails if the machine can't be a node. A program that was copied has checked that already.
+    /// Fails if the machine can't be a node. One that was changed has been checked before.
     pub(crate) async fn check_once(&self) -> Result<()> {
-        match self.steps.first() {
-            Some(SetupStep::Install(ProgramSource::Own | ProgramSource::File(_))) => Ok(()),
-            _ => check(&self.ssh, self.program(), &self.target).await,
-        }
+        if self.is_changed() { Ok(()) } else { check(&self.ssh, self.program(), &self.target).await }
     }
 
     /// Prints a line about the machine.
@@ -256,15 +246,33 @@ fn say(target: &str, text: &str) -> Result<()> {
     line(format!("{target}: {text}"))
 }
 
-/// Copies the program, checks the machine with it, and installs it only if the machine can be a node.
-async fn install(ssh: &Ssh, program: &Path, target: &str) -> Result<()> {
-    say(target, &format!("copying {}", program.display()))?;
-    ssh.copy(program, CANDIDATE).await?;
-    if let Err(error) = check(ssh, CANDIDATE, target).await {
-        ssh.run(&format!("rm -f {CANDIDATE}")).await?;
+/// Brings the program to the machine, checks the machine with it, and installs it only if the machine can be a node.
+async fn install(ssh: &Ssh, source: &ProgramSource, target: &str) -> Result<()> {
+    let checked = async {
+        fetch(ssh, source, target).await?;
+        check(ssh, CANDIDATE, target).await
+    };
+    if let Err(error) = checked.await {
+        // If the connection is lost, the first error says so.
+        let _removed = ssh.run(&format!("rm -f {CANDIDATE}")).await;
         return Err(error);
     }
     ssh.run(&format!("mv -f {CANDIDATE} {PROGRAM}")).await.map(drop)
+}
+
+/// Writes the program to [`CANDIDATE`].
+async fn fetch(ssh: &Ssh, source: &ProgramSource, target: &str) -> Result<()> {
+    let file = match source {
+        ProgramSource::Own => std::env::current_exe().context("the path of this program can't be read")?,
+        ProgramSource::File(file) => file.clone(),
+        ProgramSource::Release(address) => {
+            say(target, &format!("fetching the release {address}"))?;
+            let script = format!("SKEP_RELEASES={} sh -s -- --unpack={CANDIDATE}", quoted(address));
+            return ssh.feed(&script, INSTALL_SCRIPT.as_bytes()).await;
+        }
+    };
+    say(target, &format!("copying {}", file.display()))?;
+    ssh.copy(&file, CANDIDATE).await
 }
 
 /// A line of `skep doctor --format json`.
@@ -338,7 +346,7 @@ mod tests {
         let (linux, released) = (offer(None, Some("x86_64"), None), offer(None, Some("x86_64"), Some("https://r")));
         for (facts, offer, expected) in [
             (new.clone(), &released, installs(&ProgramSource::Own)),
-            (with(&installed), &linux, Ok(vec![SetupStep::Start])),
+            (with(&installed), &linux, Ok(vec![SetupStep::Check, SetupStep::Start])),
             (with(&running), &offer(None, None, None), Ok(vec![])),
             (with(&arm), &linux, Err("needs Skep for Linux on aarch64")),
             (with(&arm), &released, installs(&release)),

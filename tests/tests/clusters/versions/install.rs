@@ -74,7 +74,7 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
 
     let machine = format!("root@{}", cluster.lab.address(OUTSIDE)?);
 
-    a_laptop_makes_a_swarm_of_an_empty_server(&cluster, &release, &machine)?;
+    a_laptop_makes_a_swarm_of_an_empty_server(&cluster, &release, &machine, &shell)?;
     // The settings have the cgroup of the lab, and stay.
     shell(&format!("sh {} --remove --yes && rm -r /var/lib/skep", release.path("dist/install.sh").display()))?;
 
@@ -120,14 +120,8 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
 
     // A used port prevents the installation, unless it is that of a Docker Swarm, which Skep can take over.
     for (name, expected) in [("other", "can't be a node yet"), ("dockerd", "give --yes")] {
-        let server = format!("/usr/local/sbin/{name}");
-        shell(&format!(
-            "cp $(command -v perl) {server} && {server} -MIO::Socket::INET -e '{LISTEN}' > /dev/null 2>&1"
-        ))?;
-        let said = shell(&format!("{install} {dist}; [ $? = 1 ]"))?;
+        let said = with_used_port(&shell, name, || shell(&format!("{install} {dist}; [ $? = 1 ]")))?;
         ensure!(said.contains("port 2377/tcp") && said.contains(expected), "{said}");
-        shell(r"kill $(ss -Hltnp sport = 2377 | sed 's/.*pid=\([0-9]*\).*/\1/')")?;
-        eventually("a free port", || shell("! ss -Hltn sport = 2377 | grep ."))?;
     }
 
     // The package is a first installation, which starts the daemon. Changed settings are kept by an upgrade.
@@ -146,8 +140,27 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
     cluster.down()
 }
 
-/// The node n1 stands for the laptop.
-fn a_laptop_makes_a_swarm_of_an_empty_server(cluster: &Cluster, release: &Release, machine: &str) -> Result<()> {
+/// Runs `work` while a process with this name has the port of managers.
+fn with_used_port(
+    shell: &impl Fn(&str) -> Result<String>,
+    name: &str,
+    work: impl FnOnce() -> Result<String>,
+) -> Result<String> {
+    let server = format!("/usr/local/sbin/{name}");
+    shell(&format!("cp $(command -v perl) {server} && {server} -MIO::Socket::INET -e '{LISTEN}' > /dev/null 2>&1"))?;
+    let said = work()?;
+    shell(r"kill $(ss -Hltnp sport = 2377 | sed 's/.*pid=\([0-9]*\).*/\1/')")?;
+    eventually("a free port", || shell("! ss -Hltn sport = 2377 | grep ."))?;
+    Ok(said)
+}
+
+/// The node n1 stands for the laptop. `shell` runs a script on the server.
+fn a_laptop_makes_a_swarm_of_an_empty_server(
+    cluster: &Cluster,
+    release: &Release,
+    machine: &str,
+    shell: &impl Fn(&str) -> Result<String>,
+) -> Result<()> {
     // A context has no options for ssh, and ssh reads no variable for the path of its settings.
     let (bin, key) = (release.path("bin"), release.path("user"));
     let options = "-o Compression=no -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=ERROR";
@@ -169,13 +182,16 @@ fn a_laptop_makes_a_swarm_of_an_empty_server(cluster: &Cluster, release: &Releas
     std::fs::write(release.path("damaged").join(archive), "other bytes")?;
     let said = laptop(&format!("{}; [ $? = 1 ]", init("damaged")))?;
     ensure!(said.contains("has another checksum"), "{said}");
+    let said = with_used_port(shell, "dockerd", || laptop(&format!("{}; [ $? = 1 ]", init("dist"))))?;
+    ensure!(said.contains("can't be a node") && said.contains("skep migrate"), "{said}");
+    shell("! find /usr/local -name '*skep*' | grep .")?;
 
     // The daemon refuses the flag after the installation. The next run continues there.
     let said = laptop(&format!("{} --advertise-addr nothing0; [ $? = 1 ]", init("dist")))?;
-    ensure!(said.contains("installing the release") && said.contains("nothing0"), "{said}");
+    ensure!(said.contains("fetching the release") && said.contains("nothing0"), "{said}");
     ensure!(laptop("context show")?.trim() == "default");
     let said = laptop(&format!("{} --task-history-limit 7", init("dist")))?;
-    ensure!(said.contains("the swarm is initialized") && !said.contains("installing"), "{said}");
+    ensure!(said.contains("the swarm is initialized") && !said.contains("fetching"), "{said}");
     let said = laptop(&init("dist"))?;
     ensure!(said.contains("is a manager already") && said.contains("is selected"), "{said}");
     ensure!(!said.contains("starting the daemon"), "{said}");
