@@ -27,8 +27,8 @@ impl KeptSockets {
         Self(sockets.collect())
     }
 
-    /// Returns the kept socket with this path, or binds a new one for root and the group `docker`. Replaces the socket
-    /// file of an earlier daemon.
+    /// Returns the kept socket with this path, or binds a new one, and gives it to root and the group `docker`.
+    /// Replaces the socket file of an earlier daemon.
     pub(crate) fn listen(&mut self, path: &Path) -> Result<tokio::net::UnixListener> {
         let shown = path.display();
         let is_same = |socket: &UnixListener| socket.local_addr().is_ok_and(|own| own.as_pathname() == Some(path));
@@ -42,6 +42,10 @@ impl KeptSockets {
                 listener
             }
         };
+        // Also for a kept socket: the group may be newer.
+        let groups = std::fs::read_to_string("/etc/group").unwrap_or_default();
+        std::os::unix::fs::chown(path, None, Some(group_id(&groups, GROUP).unwrap_or(0)))?;
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))?;
         // Programs that the daemon starts must not inherit it.
         rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::CLOEXEC)?;
         listener.set_nonblocking(true)?;
@@ -58,11 +62,7 @@ fn bind(path: &Path) -> Result<UnixListener> {
         anyhow::bail!(Hinted::new(format!("another process serves {shown}"), "give this daemon another --host"));
     }
     let _ = std::fs::remove_file(path);
-    let listener = UnixListener::bind(path).with_context(|| format!("can't listen on {shown}"))?;
-    let groups = std::fs::read_to_string("/etc/group").unwrap_or_default();
-    std::os::unix::fs::chown(path, None, Some(group_id(&groups, GROUP).unwrap_or(0)))?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))?;
-    Ok(listener)
+    UnixListener::bind(path).with_context(|| format!("can't listen on {shown}"))
 }
 
 /// The id of a group in the format of `/etc/group`: `name:password:id:members`.

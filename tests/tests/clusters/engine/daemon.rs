@@ -295,6 +295,7 @@ fn a_daemon_notifies_systemd_logs_and_handles_signals() -> Result<()> {
     let mut answer = String::new();
     early.read_to_string(&mut answer)?;
     assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("OK"), "{answer}");
+    assert_eq!(std::fs::metadata(directories.socket())?.mode() & 0o777, 0o660, "a kept socket gets its rights too");
     // The container of the first daemon runs on, and has the new socket.
     let inode = std::fs::metadata(directories.socket())?.ino().to_string();
     let shown = directories.skep(&["exec", "client", "stat", "-c", "%i", "/run/api.sock"])?;
