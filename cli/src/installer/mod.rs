@@ -80,6 +80,36 @@ impl ProgramFlags {
     }
 }
 
+/// Prints what only the user who has logged in can tell: `sudo` drops the variables of ssh.
+const LOGIN_FACTS: &str = r#"echo "address=$(echo "$SSH_CONNECTION" | cut -d ' ' -f 3)"
+if [ "$(id -u)" = 0 ] || id -Gn | tr ' ' '\n' | grep -qx docker; then echo socket=yes; fi"#;
+
+/// A connection to a machine, on which nothing has been changed.
+pub(crate) struct SshLogin {
+    target: String,
+    ssh: Ssh,
+    /// The machine's own address in this connection. Behind NAT, it is not the one that the user has named.
+    address: String,
+    /// Whether the user may use the socket of a daemon without `sudo`.
+    pub(crate) may_use_socket: bool,
+}
+
+impl SshLogin {
+    /// Connects to `target` with these options of `ssh`.
+    pub(crate) async fn open(target: &str, options: &[String]) -> Result<Self> {
+        let ssh = Ssh::connect(target, options).await?;
+        let facts = ssh.run(LOGIN_FACTS).await?;
+        let (address, may_use_socket) = (fact(&facts, "address"), fact(&facts, "socket") == "yes");
+        Ok(Self { target: target.to_owned(), ssh, address, may_use_socket })
+    }
+}
+
+/// The value of a name in lines of `name=value`; empty if it is missing.
+fn fact(text: &str, name: &str) -> String {
+    let mut lines = text.lines().filter_map(|line| line.split_once('='));
+    lines.find(|(found, _)| *found == name).map(|(_, value)| value.trim().to_owned()).unwrap_or_default()
+}
+
 /// What a machine has before the installation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct MachineFacts {
@@ -90,17 +120,14 @@ struct MachineFacts {
     program: String,
     /// Whether a daemon answers on the machine.
     is_running: bool,
-    /// The machine's address towards the manager, or else that of the ssh connection.
+    /// The machine's address towards the manager.
     address: String,
 }
 
 impl MachineFacts {
     /// Parses lines of `name=value`.
     fn parse(text: &str) -> Self {
-        let value = |name: &str| {
-            let mut lines = text.lines().filter_map(|line| line.split_once('='));
-            lines.find(|(found, _)| *found == name).map(|(_, value)| value.trim().to_owned()).unwrap_or_default()
-        };
+        let value = |name: &str| fact(text, name);
         Self {
             architecture: value("architecture"),
             system: value("system"),
@@ -122,7 +149,6 @@ program=$(command -v skep || {{ [ -x {PROGRAM} ] && echo {PROGRAM}; }})
 echo "program=$program"
 [ -n "$program" ] && $program --context default version >/dev/null 2>&1 && echo running=yes
 address=$(ip route get {manager} 2>/dev/null | sed -n 's/.* src \([^ ]*\).*/\1/p' | head -n 1)
-[ -n "$address" ] || address=$(echo "$SSH_CONNECTION" | cut -d ' ' -f 3)
 echo "address=$address""#
         )
     }
@@ -172,33 +198,32 @@ fn plan(facts: &MachineFacts, offer: &ProgramOffer) -> Result<Vec<SetupStep>, Hi
 
 /// A machine whose daemon runs, and the connection to it.
 pub(crate) struct PreparedMachine {
-    target: String,
-    ssh: Ssh,
+    login: SshLogin,
     facts: MachineFacts,
     /// The steps that were taken.
     steps: Vec<SetupStep>,
 }
 
 impl PreparedMachine {
-    /// Connects to `target` with these options of `ssh`, and does what is missing there. `manager`: the host of a
-    /// manager that the machine has to reach; empty if it becomes the first one.
-    pub(crate) async fn new(target: &str, options: &[String], program: &ProgramFlags, manager: &str) -> Result<Self> {
-        let mut ssh = Ssh::connect(target, options).await?;
-        ssh.become_root().await?;
+    /// Does what is missing on the machine. `manager`: the host of a manager that the machine has to reach; empty if
+    /// it becomes the first one.
+    pub(crate) async fn new(mut login: SshLogin, program: &ProgramFlags, manager: &str) -> Result<Self> {
+        login.ssh.become_root().await?;
+        let SshLogin { ssh, target, .. } = &login;
         let facts = MachineFacts::parse(&ssh.run(&MachineFacts::script(manager)).await?);
         let steps = plan(&facts, &program.offer())?;
         say(target, &format!("{}, {}", facts.system, facts.architecture))?;
         for step in &steps {
             match step {
-                SetupStep::Install(source) => install(&ssh, source, target).await?,
-                SetupStep::Check => check(&ssh, &facts.program, target).await?,
+                SetupStep::Install(source) => install(ssh, source, target).await?,
+                SetupStep::Check => check(ssh, &facts.program, target).await?,
                 SetupStep::Start => {
                     say(target, "starting the daemon")?;
-                    start(&ssh).await?;
+                    start(ssh).await?;
                 }
             }
         }
-        Ok(Self { target: target.to_owned(), ssh, facts, steps })
+        Ok(Self { login, facts, steps })
     }
 
     /// Whether something was installed or started.
@@ -208,22 +233,22 @@ impl PreparedMachine {
 
     /// The machine's address towards the manager, or else that of the ssh connection. May be empty.
     pub(crate) fn address(&self) -> &str {
-        &self.facts.address
+        if self.facts.address.is_empty() { &self.login.address } else { &self.facts.address }
     }
 
     /// A client for the machine's daemon. It works while this value exists.
     pub(crate) fn client(&self) -> Client {
-        Client::new(self.ssh.api(self.program())).on_warning(warning)
+        Client::new(self.login.ssh.api(self.program())).on_warning(warning)
     }
 
     /// Fails if the machine can't be a node. One that was changed has been checked before.
     pub(crate) async fn check_once(&self) -> Result<()> {
-        if self.is_changed() { Ok(()) } else { check(&self.ssh, self.program(), &self.target).await }
+        if self.is_changed() { Ok(()) } else { check(&self.login.ssh, self.program(), &self.login.target).await }
     }
 
     /// Prints a line about the machine.
     pub(crate) fn say(&self, text: &str) -> Result<()> {
-        say(&self.target, text)
+        say(&self.login.target, text)
     }
 
     fn program(&self) -> &str {

@@ -12,7 +12,7 @@ use skep_common::Hinted;
 use skep_model::docker::{Node, NodeSpecRoleEnum as Role, NodeState};
 use skep_model::swarm::JoinRequest;
 
-use crate::installer::{self, PreparedMachine, ProgramFlags};
+use crate::installer::{self, PreparedMachine, ProgramFlags, SshLogin};
 use crate::ui::output::{error_text, join_errors};
 
 /// How long a node may take until it is ready.
@@ -82,7 +82,8 @@ impl JoinDetails {
 async fn add(client: &Client, swarm: &JoinDetails, args: &Args, machine: &str) -> Result<()> {
     let manager = swarm.managers.first().context("this node has no address for other nodes")?;
     let host = manager.rsplit_once(':').map_or(manager.as_str(), |(host, _)| host).trim_matches(['[', ']']);
-    let machine = PreparedMachine::new(machine, &args.ssh_option, &args.program, host).await?;
+    let login = SshLogin::open(machine, &args.ssh_option).await?;
+    let machine = PreparedMachine::new(login, &args.program, host).await?;
     let (there, say) = (machine.client(), |text: String| machine.say(&text));
     let before = there.swarm().membership().await?;
     if !before.is_member() {

@@ -17,7 +17,7 @@ use skep_common::Hinted;
 use skep_model::docker::{NodeSpecRoleEnum as Role, SwarmSpec};
 use skep_model::swarm::{InitRequest, JoinRequest, SwarmSettings};
 
-use crate::installer::{self, PreparedMachine, ProgramFlags};
+use crate::installer::{self, ProgramFlags};
 use crate::ui::output::line;
 use crate::ui::prompt;
 use flags::{AddressFlags, SettingFlags};
@@ -189,7 +189,7 @@ pub(crate) async fn init_server(server: &ServerAddress, args: &Init) -> Result<(
     args.program.check()?;
     let context = server.context()?;
     let work = async {
-        let machine = PreparedMachine::new(&server.target, &server.ssh_options, &args.program, "").await?;
+        let machine = server.prepare(&args.program).await?;
         let client = &machine.client();
         let membership = client.swarm().membership().await?;
         if !membership.is_member() || args.force_new_cluster {
@@ -202,6 +202,8 @@ pub(crate) async fn init_server(server: &ServerAddress, args: &Init) -> Result<(
             }
             let id = client.swarm().init(&request).await?;
             machine.say(&format!("the swarm is initialized, and this node ({id}) is its manager"))?;
+            let address = client.swarm().membership().await?.node_addr.unwrap_or_default();
+            machine.say(&format!("other nodes have to reach it at {address}"))?;
         } else {
             let hint = "unlock it if it is locked, or let it leave that swarm: skep swarm leave, there";
             let other = Hinted::new("the server is in a swarm already, and does not work as its manager", hint);
@@ -212,7 +214,7 @@ pub(crate) async fn init_server(server: &ServerAddress, args: &Init) -> Result<(
             show_unlock_key(client, false).await?;
         }
         store(client, own).await?;
-        server.select(&context).await
+        server.select(&context)
     };
     installer::interruptible(Box::pin(work)).await.with_context(|| server.target.clone())
 }

@@ -5,6 +5,7 @@ use skep_client::{Client, NodeAddress, SshAddress};
 use skep_common::Hinted;
 
 use crate::contexts;
+use crate::installer::{PreparedMachine, ProgramFlags, SshLogin};
 use crate::ui::output::{line, warning};
 
 /// A checked `ssh://[USER@]HOST[:PORT]`.
@@ -13,7 +14,7 @@ pub(crate) struct ServerAddress {
     url: String,
     /// `USER@HOST`, as for `ssh`.
     pub(super) target: String,
-    pub(super) ssh_options: Vec<String>,
+    ssh_options: Vec<String>,
     /// The name of a new context.
     name: String,
 }
@@ -51,13 +52,23 @@ impl ServerAddress {
         Ok(ServerContext { name: name.clone(), exists: false })
     }
 
-    /// Stores the context and makes it the current one, if it works.
-    pub(super) async fn select(&self, ServerContext { name, exists }: &ServerContext) -> Result<()> {
-        // The installation may use `sudo`, and a context does not.
+    /// Installs and starts Skep where that is missing. Fails unless a context can reach the daemon: the installation
+    /// may use `sudo`, and a context does not.
+    pub(super) async fn prepare(&self, program: &ProgramFlags) -> Result<PreparedMachine> {
+        let login = SshLogin::open(&self.target, &self.ssh_options).await?;
+        let hint = "connect as root; or run this there, which gives the user the rights of root, and try again: \
+                    sudo groupadd --force docker && sudo usermod --append --groups docker $USER";
+        ensure!(login.may_use_socket, Hinted::new("the user is neither root nor in the group docker", hint));
+        let machine = PreparedMachine::new(login, program, "").await?;
         Client::new(NodeAddress::parse(&self.url, None)?).system().version().await.with_context(|| {
-            let hint = "repeat this command as root, or with a user of the group docker";
-            Hinted::new("the swarm exists, but this user can't reach its daemon", hint)
+            let hint = "if the group docker is newer than the daemon, run there: sudo systemctl restart skep";
+            Hinted::new("the daemon runs, but this user can't reach it", hint)
         })?;
+        Ok(machine)
+    }
+
+    /// Stores the context, and makes it the current one.
+    pub(super) fn select(&self, ServerContext { name, exists }: &ServerContext) -> Result<()> {
         if !exists {
             contexts::create(name, "", &self.url, None)?;
         }

@@ -182,6 +182,8 @@ fn a_laptop_makes_a_swarm_of_an_empty_server(
     std::fs::write(release.path("damaged").join(archive), "other bytes")?;
     let said = laptop(&format!("{}; [ $? = 1 ]", init("damaged")))?;
     ensure!(said.contains("has another checksum"), "{said}");
+    let said = laptop(&format!("{}; [ $? = 1 ]", init("dist").replace("root@", "ann@")))?;
+    ensure!(said.contains("neither root nor in the group docker"), "{said}");
     let said = with_used_port(shell, "dockerd", || laptop(&format!("{}; [ $? = 1 ]", init("dist"))))?;
     ensure!(said.contains("can't be a node") && said.contains("skep migrate"), "{said}");
     shell("! find /usr/local -name '*skep*' | grep .")?;
@@ -192,6 +194,7 @@ fn a_laptop_makes_a_swarm_of_an_empty_server(
     ensure!(laptop("context show")?.trim() == "default");
     let said = laptop(&format!("{} --task-history-limit 7", init("dist")))?;
     ensure!(said.contains("the swarm is initialized") && !said.contains("fetching"), "{said}");
+    ensure!(said.contains(&format!("reach it at {}", cluster.lab.address(OUTSIDE)?)), "{said}");
     let said = laptop(&init("dist"))?;
     ensure!(said.contains("is a manager already") && said.contains("is selected"), "{said}");
     ensure!(!said.contains("starting the daemon"), "{said}");

@@ -54,6 +54,7 @@ chmod 755 /usr/local/sbin/systemctl
 
 # sshd has a user of its own, and refuses users with a locked password.
 grep -q '^sshd:' /etc/passwd || echo 'sshd:x:998:65534::/run/sshd:/usr/sbin/nologin' >> /etc/passwd
+echo 'ann:*:4321:65534::/:/bin/sh' >> /etc/passwd
 sed -i 's/^root:[^:]*:/root:*:/' /etc/shadow
 cp "$2" /mnt/authorized_keys
 cp "$4" /mnt/host_key
