@@ -9,7 +9,7 @@ mod server;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, Result, ensure};
-use clap::{Subcommand, ValueEnum};
+use clap::{Args as _, FromArgMatches as _, Subcommand, ValueEnum};
 use skep_client::Client;
 use skep_client::nodes::NodeExt as _;
 use skep_client::swarm::{Credential, MembershipExt as _, SwarmExt as _};
@@ -79,7 +79,7 @@ pub(crate) struct Init {
     #[arg(long, default_value_t = 24)]
     default_addr_pool_mask_length: u32,
     /// Force create a new cluster from current state
-    #[arg(long)]
+    #[arg(long, conflicts_with = "server")]
     force_new_cluster: bool,
     #[command(flatten)]
     settings: SettingFlags,
@@ -107,6 +107,12 @@ impl Init {
             availability: Some(availability.to_lowercase()),
             spec: Some(spec),
         })
+    }
+
+    /// Whether a flag asks for another swarm than the default one.
+    fn has_swarm_flags(&self) -> Result<bool> {
+        let plain = Self::augment_args(clap::Command::new("init")).try_get_matches_from(["init"])?;
+        Ok(self.request()? != Self::from_arg_matches(&plain)?.request()? || self.settings.own()?.is_some())
     }
 }
 
@@ -192,28 +198,30 @@ pub(crate) async fn init_server(server: &ServerAddress, args: &Init) -> Result<(
         let machine = server.prepare(&args.program).await?;
         let client = &machine.client();
         let membership = client.swarm().membership().await?;
-        if !membership.is_member() || args.force_new_cluster {
+        if membership.is_member() {
+            let hint = "unlock it if it is locked, or let it leave that swarm: skep swarm leave, there";
+            let other = Hinted::new("the server is in a swarm already, and does not work as its manager", hint);
+            ensure!(membership.control_available == Some(true), other);
+            let hint = "repeat the command without them; then `skep swarm update` changes the settings";
+            let unused = Hinted::new("the server is a manager already, and the flags are for a new swarm", hint);
+            ensure!(!args.has_swarm_flags()?, unused);
+            machine.say("is a manager already, so its swarm is kept")?;
+        } else {
             machine.check_once().await?;
             // The daemon would refuse to choose among the public and the private address of a server.
             let is_usable = machine.address().parse::<Ipv4Addr>().is_ok_and(|address| !address.is_loopback());
-            let is_chosen = !args.addresses.advertise_addr.is_empty() || args.addresses.listen_addr.is_some();
-            if is_usable && !is_chosen && !membership.is_member() {
+            if is_usable && args.addresses.advertise_addr.is_empty() && args.addresses.listen_addr.is_none() {
                 request.advertise_addr = Some(machine.address().to_owned());
             }
             let id = client.swarm().init(&request).await?;
             machine.say(&format!("the swarm is initialized, and this node ({id}) is its manager"))?;
+            if args.settings.locks_managers() {
+                show_unlock_key(client, false).await?;
+            }
+            store(client, own).await?;
             let address = client.swarm().membership().await?.node_addr.unwrap_or_default();
             machine.say(&format!("other nodes have to reach it at {address}"))?;
-        } else {
-            let hint = "unlock it if it is locked, or let it leave that swarm: skep swarm leave, there";
-            let other = Hinted::new("the server is in a swarm already, and does not work as its manager", hint);
-            ensure!(membership.control_available == Some(true), other);
-            machine.say("is a manager already, so its swarm is kept; `skep swarm update` changes its settings")?;
         }
-        if args.settings.locks_managers() {
-            show_unlock_key(client, false).await?;
-        }
-        store(client, own).await?;
         server.select(&context)
     };
     installer::interruptible(Box::pin(work)).await.with_context(|| server.target.clone())

@@ -195,6 +195,10 @@ fn a_laptop_makes_a_swarm_of_an_empty_server(
     let said = laptop(&format!("{} --task-history-limit 7", init("dist")))?;
     ensure!(said.contains("the swarm is initialized") && !said.contains("fetching"), "{said}");
     ensure!(said.contains(&format!("reach it at {}", cluster.lab.address(OUTSIDE)?)), "{said}");
+    for flag in ["--autolock", "--disconnected-timeout 5m", "--data-path-port 4790"] {
+        let said = laptop(&format!("{} {flag}; [ $? = 1 ]", init("dist")))?;
+        ensure!(said.contains("the flags are for a new swarm"), "{said}");
+    }
     let said = laptop(&init("dist"))?;
     ensure!(said.contains("is a manager already") && said.contains("is selected"), "{said}");
     ensure!(!said.contains("starting the daemon"), "{said}");
