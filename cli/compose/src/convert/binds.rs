@@ -277,6 +277,7 @@ impl Converter<'_> {
         target: String,
         files: &mut ContainerFiles,
     ) -> DataKind {
+        self.note_missing_modes();
         let is_public = info.mode & OTHERS_READ != 0;
         // A secret can't be empty.
         let kind = if is_public || content.is_empty() { DataKind::Config } else { DataKind::Secret };

@@ -77,6 +77,9 @@ impl Converter<'_> {
 
     fn build(&mut self, build: &ServiceBuild, platform: &str) -> Result<Build> {
         let is_remote = is_remote(&build.context);
+        if !is_remote {
+            self.note_missing_modes();
+        }
         if is_remote && !build.dockerfile_inline.is_empty() {
             return Err(Problem::Contradicts("a context with a URL").at("build.dockerfile_inline"));
         }

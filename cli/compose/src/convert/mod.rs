@@ -130,6 +130,15 @@ impl Converter<'_> {
         self.notes.push(Note::new(format!("{}.{key}", self.place), text));
     }
 
+    /// Call it for files that reach a container with their modes. The plan shows equal notes once.
+    fn note_missing_modes(&mut self) {
+        if cfg!(windows) {
+            let text = "files have no modes here, so bound and built ones are executable and readable by all, and \
+                        differ from those that another system deploys; declare a private key under secrets";
+            self.notes.push(Note::new("Windows", text));
+        }
+    }
+
     fn ignore(&mut self, key: &str, reason: &str) {
         self.notes.push(Note::without_effect(format!("{}.{key}", self.place), no_effect(reason)));
     }

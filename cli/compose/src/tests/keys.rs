@@ -75,7 +75,9 @@ PW=s3cret"#,
         "networks.unused: it has no effect: no service uses the network",
         "services.web.depends_on.db.restart: it has no effect: a service keeps its address when its tasks are replaced",
     ];
-    assert_eq!(document.notes, notes);
+    let on_all_systems: Vec<&str> =
+        document.notes.iter().map(String::as_str).filter(|note| !note.starts_with("Windows: ")).collect();
+    assert_eq!(on_all_systems, notes);
     assert_eq!(converted.ignored, ["services.web.depends_on.db.restart"]);
     let [build] = &converted.builds[..] else { panic!("{:?}", converted.builds) };
     assert_eq!((build.image.as_str(), build.context.as_ref()), ("shop-db:latest", example.path().join("db").as_path()));

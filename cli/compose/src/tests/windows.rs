@@ -21,6 +21,7 @@ fn files_travel_and_paths_of_nodes_get_no_drive() {
         json!({ "Name": "/www/css/a.css", "UID": "0", "GID": "0", "Mode": 0o555 })
     );
     assert!(container["Configs"][0]["ConfigName"].as_str().unwrap().starts_with("shop_a.css-"));
+    assert_eq!(converted.document.notes.iter().filter(|note| note.starts_with("Windows: ")).count(), 1);
     let mounts = &container["Mounts"];
     assert_eq!([&mounts[0]["Target"], &mounts[1]["Source"], &mounts[1]["Target"]], ["/www", "/srv/data", "/data"]);
 }
