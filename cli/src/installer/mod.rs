@@ -13,7 +13,6 @@ use skep_client::Client;
 use skep_common::Hinted;
 use skep_terminal::SignalSet;
 
-use crate::platform::HAS_DAEMON;
 use crate::ui::output::{line, warning};
 use ssh::{Ssh, quoted};
 
@@ -73,7 +72,7 @@ impl ProgramFlags {
     fn offer(&self) -> ProgramOffer {
         ProgramOffer {
             named: self.program.clone().map(ProgramSource::File).or(self.release.clone().map(ProgramSource::Release)),
-            own_architecture: HAS_DAEMON.then_some(std::env::consts::ARCH),
+            own_architecture: cfg!(target_os = "linux").then_some(std::env::consts::ARCH),
             // The scripts that make a release set it.
             release: option_env!("SKEP_RELEASE_ADDRESS").filter(|address| !address.is_empty()),
         }

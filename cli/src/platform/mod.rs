@@ -14,9 +14,6 @@ pub(crate) use unix::*;
 #[cfg(windows)]
 pub(crate) use windows::*;
 
-/// Whether nodes can run this program. Otherwise it is only a client.
-pub(crate) const HAS_DAEMON: bool = cfg!(target_os = "linux");
-
 /// The version of this program.
 #[cfg(target_os = "linux")]
 pub(crate) fn version() -> ProgramVersion {
@@ -32,7 +29,7 @@ pub(crate) fn version() -> ProgramVersion {
 
 /// What `skep --version` prints after the name.
 pub(crate) fn version_text() -> String {
-    if HAS_DAEMON { version().to_string() } else { format!("{} (client)", version().version) }
+    if cfg!(target_os = "linux") { version().to_string() } else { format!("{} (client)", version().version) }
 }
 
 /// A function that writes all changes in the file system of a directory to the disk, even if the directory is moved.

@@ -9,8 +9,6 @@ use flate2::read::GzDecoder;
 use sha2::{Digest as _, Sha256};
 use skep_common::Hinted;
 
-use crate::platform::HAS_DAEMON;
-
 /// Size limit of a program in bytes, as on the nodes.
 const MAX_BYTES: u64 = 1 << 30;
 /// The first bytes of a compressed archive.
@@ -30,7 +28,8 @@ pub(super) struct NewProgram {
 /// Reads the program from each file. Without a file: the program that runs.
 pub(super) fn read(files: &[PathBuf]) -> Result<Vec<NewProgram>> {
     let hint = "name the archive of a release: --to skep-VERSION-linux-ARCHITECTURE.tar.gz";
-    ensure!(HAS_DAEMON || !files.is_empty(), Hinted::new("nodes can't run this program, which is only a client", hint));
+    let only_client = Hinted::new("nodes can't run this program, which is only a client", hint);
+    ensure!(cfg!(target_os = "linux") || !files.is_empty(), only_client);
     let own = [PathBuf::from("/proc/self/exe")];
     let files = if files.is_empty() { &own } else { files };
     files.iter().map(|file| program(file).with_context(|| format!("{} can't be used", file.display()))).collect()
