@@ -69,23 +69,8 @@ jobs:
       - run: sudo env "PATH=$PATH" "HOME=$HOME" make test-full
 
   clients:
-    name: Client for ${{ matrix.target }}
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - {system: macos-15, target: aarch64-apple-darwin}
-          - {system: windows-2025, target: x86_64-pc-windows-msvc}
-    runs-on: ${{ matrix.system }}
-    timeout-minutes: 60
-    defaults:
-      run:
-        shell: bash
-    steps:
-      - uses: actions/checkout@v4
-      - run: rustup toolchain install && npm ci --prefix web
-      - run: scripts/client.sh test ${{ matrix.target }}
-      - run: cargo run --locked -p skep --target ${{ matrix.target }} -- --version
+    name: Client
+    uses: ./.github/workflows/clients.yml
 
   packages:
     name: Packages and scripts

@@ -13,29 +13,10 @@ env:
 
 jobs:
   clients:
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - {system: macos-15, target: aarch64-apple-darwin}
-          - {system: windows-2025, target: x86_64-pc-windows-msvc}
-    runs-on: ${{ matrix.system }}
-    timeout-minutes: 60
-    defaults:
-      run:
-        shell: bash
-    steps:
-      - uses: actions/checkout@v4
-      - run: rustup toolchain install && npm ci --prefix web
-      - run: scripts/client.sh test ${{ matrix.target }}
-      - run: SKEP_COMMIT=${GITHUB_SHA:0:12} SKEP_RELEASE_ADDRESS=$RELEASES cargo build --locked --release -p skep --target ${{ matrix.target }}
-      - uses: actions/upload-artifact@v4
-        with:
-          name: ${{ matrix.target }}
-          path: |
-            target/${{ matrix.target }}/release/skep
-            target/${{ matrix.target }}/release/skep.exe
-          if-no-files-found: error
+    uses: ./.github/workflows/clients.yml
+    with:
+      # The same as RELEASES: this key can't read variables.
+      releases: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
 
   build:
     needs: clients
