@@ -8,6 +8,9 @@ use skep_proto::v1::{FailureAction, Service, ServiceRevision, ServiceSpec, Updat
 
 use crate::defaults;
 
+/// The author of what the managers do without a request.
+pub const MANAGERS: &str = "managers";
+
 /// How far a rollout is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rollout {

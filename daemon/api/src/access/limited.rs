@@ -99,8 +99,7 @@ impl Limiter {
     /// Checks the right and the object of a request. Returns the URI with which it goes on.
     fn admit(&self, caller: &Caller, permit: &Permit, target: &Target, uri: &Uri) -> Result<Uri, ApiError> {
         let (right, on) = target.route.access.needs();
-        let is_follower = || caller.proof.as_deref().is_some_and(|(_, it)| it.is_follower_of(&target.name));
-        if target.route.access == Access::Following && is_follower() {
+        if target.route.access == Access::Following && caller.is_follower_of(&target.name) {
             return Ok(uri.clone());
         }
         match on {

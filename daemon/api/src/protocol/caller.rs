@@ -75,6 +75,11 @@ impl Caller {
         self.permit().and(self.proof.as_deref()).map(|(_, principal)| principal.account.as_str())
     }
 
+    /// Whether the caller is the service that reads the repository of a stack.
+    pub(crate) fn is_follower_of(&self, stack: &str) -> bool {
+        self.proof.as_deref().is_some_and(|(_, principal)| principal.is_follower_of(stack))
+    }
+
     /// Whether the caller sees all stacks, and what belongs to none.
     pub(crate) fn sees_all(&self) -> bool {
         self.permit().is_none_or(|permit| permit.sees(None))

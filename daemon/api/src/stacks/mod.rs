@@ -11,7 +11,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Response;
 use futures::{StreamExt, TryStreamExt, stream};
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use skep_model::stack::{
     DeployAnswer, DeployRequest, DocumentService, RollbackRequest, StackDetails, StackObjectKind, StackRemoval,
 };
@@ -67,6 +67,10 @@ pub(crate) async fn deploy(
     LargeJson(body): LargeJson<DeployRequest>,
 ) -> Result<SortedJson<DeployAnswer>, ApiError> {
     let DeployRequest { mut document, prune, commit, attempt, confirmed, options } = body;
+    if attempt.is_some() && swarm.caller.permit().is_some() && !swarm.caller.is_follower_of(&name) {
+        let text = format!("access denied: only the follower of stack {name} may send an attempt; deploy without one");
+        return Err(ApiError::new(StatusCode::FORBIDDEN, text));
+    }
     let resolver = resolver.for_caller(swarm.caller.permit());
     let views = swarm.list_services().await?;
     let running =

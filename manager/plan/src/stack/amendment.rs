@@ -9,32 +9,33 @@ use std::collections::BTreeSet;
 use skep_proto::image;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    ConfigSpec, DeployDecision, DeployStackRequest, Rights, SecretSpec, Stack, StackDeployment, StackDocument,
-    StackObject, StackObjectKind as Kind, StackRevision,
+    ConfigSpec, DeployDecision, DeployStackRequest, Rights, SecretSpec, Stack, StackDocument, StackObject,
+    StackObjectKind as Kind, StackRevision,
 };
 use skep_state::State;
 
 use super::content::{self, FileVersion};
 use super::error::Error;
 use super::followed_images::is_companion;
-use super::history::MANAGERS;
+use super::history;
 use super::request::{Prepared, prepare};
+use crate::rollout::MANAGERS;
 
 /// The names of the services that the files of the newest revision have.
 pub(crate) fn defined_services(state: &State, stack: &Stack) -> BTreeSet<String> {
     defined(state, stack).services.iter().map(|service| service.name().to_owned()).collect()
 }
 
-/// Validates the next revision on the way to a new digest of an image name, for the `followers` and their companions.
-/// Also returns whether it has the digest: a revision first records what users have changed, so that a rollback keeps
-/// that.
+/// Validates the next revision on the way to a new digest of an image name, for the `due_services` and their
+/// companions. Also returns whether it has the digest: a revision first records what users have changed, so that a
+/// rollback keeps that.
 ///
 /// # Errors
 /// The revision is refused.
 pub(crate) fn amend(
     state: &State,
     stack: &Stack,
-    followers: &BTreeSet<&str>,
+    due_services: &BTreeSet<&str>,
     (name, digest): (&str, &str),
     rights: Option<Rights>,
     now: UnixTime,
@@ -44,8 +45,8 @@ pub(crate) fn amend(
     let mut present = present(state, &defined);
     let has_digest = content::is_same(defined, &present);
     let note = if has_digest {
-        for service in present.services.iter_mut().filter(|it| followers.contains(it.name()) || is_companion(it, name))
-        {
+        let services = present.services.iter_mut();
+        for service in services.filter(|it| due_services.contains(it.name()) || is_companion(it, name)) {
             let task = service.spec.get_or_insert_default().task.get_or_insert_default();
             image::set_digest(task.container.get_or_insert_default(), digest);
         }
@@ -64,10 +65,7 @@ pub(crate) fn amend(
 
 /// The content of the newest revision without its leftovers.
 fn defined(state: &State, stack: &Stack) -> StackRevision {
-    let whole = stack.newest().map(|newest| content::of(state, newest)).unwrap_or_default();
-    let leftovers = content::objects(&whole).into_iter().filter(|(_, is_leftover)| *is_leftover);
-    let leftovers: Vec<StackObject> = leftovers.map(|(object, _)| object).collect();
-    content::without(whole, &leftovers)
+    stack.newest().map(|newest| content::defined(state, newest)).unwrap_or_default()
 }
 
 /// The objects of a content as they are now.
@@ -97,19 +95,17 @@ fn document(state: &State, StackRevision { services, networks, files, .. }: Stac
     document
 }
 
-/// A request with the commit and the settings with which the present content was deployed. Rollbacks lack the settings.
+/// A request with the commit and the settings with which the present content was deployed.
 fn repeated(stack: &Stack) -> DeployStackRequest {
-    let absent = StackDeployment::default();
-    let newest = stack.newest().unwrap_or(&absent);
-    let requested = stack.deployments.iter().find(|it| it.is_good() && it.restores == 0 && it.origin == newest.origin);
-    let requested = requested.unwrap_or(&absent);
+    let provenance = stack.newest().and_then(|newest| newest.provenance.as_ref());
+    let (keeps_failure, timeout_ns) = history::amendment_settings(stack);
     DeployStackRequest {
         name: stack.id.clone(),
-        commit: newest.provenance.as_ref().map(|it| it.commit.clone()).unwrap_or_default(),
-        keeps_failure: requested.keeps_failure,
+        commit: provenance.map(|it| it.commit.clone()).unwrap_or_default(),
+        keeps_failure,
         // No user watches the minutes after this deployment.
-        undoes_late_failure: !requested.keeps_failure,
-        timeout_ns: requested.timeout_ns,
+        undoes_late_failure: !keeps_failure,
+        timeout_ns,
         ..DeployStackRequest::default()
     }
 }

@@ -116,19 +116,15 @@ impl Goal<'_> {
     ) -> Result<Arc<Service>, Stop> {
         let object = StackObject::new(Kind::Service, &wanted.annotations().name);
         let old = content::service(&batch.state, &object.name);
-        let (amended, digest) = (old.as_ref().filter(|_| self.is_amendment), image::digest(wanted.task().container()));
-        let mut spec = amended.map_or(wanted, |old| old.spec()).clone();
-        if let Some(digest) = digest.filter(|_| self.is_amendment) {
-            image::set_digest(spec.task.get_or_insert_default().container.get_or_insert_default(), digest);
-        }
+        let (mut spec, untouched) = self.amended(old.as_ref(), wanted);
         // A rollback may return to the revision of an administrator.
         if let Some(rights) = self.rights {
             Permit::new(&batch.state, rights).complete(&mut spec);
         }
         // Before the look-up too, so that its errors tell nothing about other stacks.
         self.authorise(&batch.state, |permit| permit.check_service(&spec))?;
-        if let Some(old) = amended.filter(|old| image::digest(old.spec().task().container()) == digest) {
-            return Ok(Arc::clone(old));
+        if let Some(untouched) = untouched {
+            return Ok(untouched);
         }
         self.resolve(&batch.state, &mut spec).map_err(|why| invalid(&object, why))?;
         if let Some(old) = &old {
@@ -155,6 +151,18 @@ impl Goal<'_> {
             self.put_changed(batch, Service { yields_to: String::new(), ..next })?;
         }
         Ok(content::service(&batch.state, &object.name).unwrap_or_default())
+    }
+
+    /// The specification for a step. In an amendment, that is the present one with the digest of `wanted`. Also returns
+    /// the service if an amendment leaves it alone, because it has that digest.
+    fn amended(&self, old: Option<&Arc<Service>>, wanted: &ServiceSpec) -> (ServiceSpec, Option<Arc<Service>>) {
+        let Some(old) = old.filter(|_| self.is_amendment) else { return (wanted.clone(), None) };
+        let (mut spec, digest) = (old.spec().clone(), image::digest(wanted.task().container()));
+        let has_digest = image::digest(spec.task().container()) == digest;
+        if let Some(digest) = digest {
+            image::set_digest(spec.task.get_or_insert_default().container.get_or_insert_default(), digest);
+        }
+        (spec, has_digest.then(|| Arc::clone(old)))
     }
 
     /// Stores a service that the author has changed.

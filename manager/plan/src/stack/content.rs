@@ -124,6 +124,15 @@ pub(super) fn of(state: &State, deployment: &StackDeployment) -> StackRevision {
     content
 }
 
+/// The content that the files of a revision had, which is without its leftovers.
+pub(super) fn defined(state: &State, deployment: &StackDeployment) -> StackRevision {
+    let mut content = of(state, deployment);
+    content.services.retain(|service| !service.is_leftover);
+    content.networks.retain(|network| !network.is_leftover);
+    content.files.retain(|file| !file.is_leftover);
+    content
+}
+
 /// The names of the services that the files of a revision have, and that do not exist.
 pub(crate) fn missing_services(state: &State, deployment: &StackDeployment) -> Vec<String> {
     let mut missing = Vec::new();

@@ -25,6 +25,7 @@ use crate::orchestrate::replaces_tasks;
 use crate::orchestrate::settle::{JOB_TIMEOUT, STOP_TIMEOUT};
 use crate::progress::change::STALL_TIMEOUT;
 use crate::proof::is_available;
+use crate::rollout::MANAGERS;
 
 /// The most nodes that get the images of a service in advance. The stack stores their ids.
 const MAX_PREPARED_NODES: usize = 100;
@@ -64,7 +65,10 @@ pub(super) fn advance(
             history::end(stack, DeploymentResult::Deployed, "", times.now);
         }
         Err(Halt::Waits(wake)) => return wake,
-        Err(Halt::Replaced(cause)) => history::end(stack, DeploymentResult::Replaced, &cause, times.now),
+        Err(Halt::Replaced(cause)) => {
+            deployment.is_untried = history::is_amendment(deployment);
+            history::end(stack, DeploymentResult::Replaced, &cause, times.now);
+        }
         Err(Halt::Failed(failure)) => {
             deployment.is_untried = history::is_amendment(deployment) && !blames_image(&batch.state, work, &failure);
             fail(&batch.state, stack, failure, times.now, ids);
@@ -415,8 +419,10 @@ pub(super) fn end_watch(state: &State, stack: &Stack, now: UnixTime, ids: &mut d
         for has_it_too in earlier.iter_mut().filter(|it| it.number >= first && it.is_good()) {
             has_it_too.set_result(DeploymentResult::Failed);
             (has_it_too.failed_late, has_it_too.cause) = (true, history::shortened(&failure.cause));
-            // The rollback would undo this revision too, so its author has to have asked for that.
-            newest.undoes_late_failure &= has_it_too.undoes_late_failure || has_it_too.restores != 0;
+            // The rollback of an amendment would undo this revision too, so its author has to have asked for that.
+            if history::is_amendment(newest) && has_it_too.undoes == 0 {
+                newest.undoes_late_failure &= has_it_too.undoes_late_failure;
+            }
         }
         newest.set_result(DeploymentResult::Deploying);
         (newest.failed_late, newest.keeps_failure) = (true, !newest.undoes_late_failure);
@@ -439,7 +445,7 @@ fn fail(state: &State, stack: &mut Stack, failure: DeploymentFailure, now: UnixT
         return;
     };
     let rollback = StackDeployment {
-        author: history::MANAGERS.to_owned(),
+        author: MANAGERS.to_owned(),
         started_ns: now.as_ns(),
         restores,
         undoes: failed.number,

@@ -20,7 +20,8 @@ type ContainersByImage<'a> = BTreeMap<String, BTreeMap<&'a str, &'a ContainerSpe
 /// Replaces what the tags mean now by the digests that the stack has, so that a request shortens no delay.
 ///
 /// # Errors
-/// The request is for a commit, and a new image is on trial. A commit has one attempt, and would fail with that image.
+/// The request is for a commit, and an amendment has begun since the follower got it. A commit has one attempt, and
+/// would fail with that image.
 pub(super) fn keep_digests(
     state: &State,
     stack: &Stack,
@@ -31,8 +32,7 @@ pub(super) fn keep_digests(
         let message = format!("stack {} is deploying a new image, and the commit has to wait", stack.id);
         return Err(Error::refused(message, format!("skep stack wait {}", stack.id)));
     }
-    let mut names: BTreeSet<String> = given.services.iter().filter(|it| has_label(it)).filter_map(image_name).collect();
-    names.retain(|name| !state.image_name(ImageNameId::new(name)).is_some_and(|it| it.is_built()));
+    let mut names = followed_names(state, given);
     if names.is_empty() {
         return Ok(());
     }
@@ -66,12 +66,29 @@ pub(super) fn keep_digests(
     Ok(())
 }
 
+/// A content without the digests that amendments change.
+pub(super) fn without_digests(state: &State, mut content: StackRevision) -> StackRevision {
+    let names = followed_names(state, &content);
+    for service in content.services.iter_mut().filter(|it| image_name(it).is_some_and(|name| names.contains(&name))) {
+        let task = service.spec.get_or_insert_default().task.get_or_insert_default();
+        image::set_digest(task.container.get_or_insert_default(), "");
+    }
+    content
+}
+
+/// The image names that a content follows. Builds of the swarm are not followed.
+fn followed_names(state: &State, content: &StackRevision) -> BTreeSet<String> {
+    let names = content.services.iter().filter(|it| has_label(it)).filter_map(image_name);
+    names.filter(|name| !state.image_name(ImageNameId::new(name)).is_some_and(|it| it.is_built())).collect()
+}
+
 /// Whether a service has no delay of its own, and gets a new digest with the first one that follows this name.
 pub(super) fn is_companion(service: &StackService, name: &str) -> bool {
     !has_label(service) && image_name(service).is_some_and(|own| own == name)
 }
 
-fn has_label(service: &StackService) -> bool {
+/// Whether a service follows its tag.
+pub(super) fn has_label(service: &StackService) -> bool {
     IMAGE_FOLLOW.read(&service.spec().annotations().labels).is_some()
 }
 

@@ -15,9 +15,8 @@ use super::content::{self, FileVersion};
 use super::error::Error;
 use super::preview::{self, Preview};
 use crate::access::quotas::{self, Occasion};
+use crate::rollout::MANAGERS;
 
-/// The author of what the managers do without a request.
-pub const MANAGERS: &str = "managers";
 /// The number of revisions that a stack keeps.
 const MAX_REVISIONS: usize = 10;
 /// So many good revisions with different contents stay, however many have failed since.
@@ -34,6 +33,21 @@ pub(super) fn next_number(stack: &Stack) -> u64 {
 /// Whether the managers have made a revision for a new image. Its steps change nothing but digests.
 pub(super) fn is_amendment(deployment: &StackDeployment) -> bool {
     deployment.author == MANAGERS && deployment.restores == 0
+}
+
+/// The last revision that a user or a commit has asked for, if it has failed. Amendments and the rollbacks of the
+/// managers correct nothing in its files.
+pub(crate) fn failed_request(stack: &Stack) -> Option<&StackDeployment> {
+    let last = stack.deployments.iter().find(|it| it.author != MANAGERS)?;
+    matches!(last.result(), DeploymentResult::Failed | DeploymentResult::RolledBack).then_some(last)
+}
+
+/// The `keeps_failure` and `timeout_ns` of the next amendment: those with which the present content was deployed.
+/// Rollbacks lack them.
+pub(super) fn amendment_settings(stack: &Stack) -> (bool, i64) {
+    let origin = stack.newest().map(|newest| newest.origin);
+    let deployed = stack.deployments.iter().find(|it| it.is_good() && it.restores == 0 && Some(it.origin) == origin);
+    deployed.map(|it| (it.keeps_failure, it.timeout_ns)).unwrap_or_default()
 }
 
 /// Makes a deployment the newest one of a stack. `content`: the objects that it applies. `skipped`: the others of its
@@ -107,14 +121,14 @@ fn updated_versions(state: &State, stack: &Stack) -> Vec<String> {
     content::of(state, good).files.iter().filter_map(updated).collect()
 }
 
-/// Removes the oldest revision to which none of the next rollbacks would lead.
+/// Removes the oldest revision to which none of the next rollbacks would lead, and that is no [`failed_request`].
 fn forget_one(stack: &mut Stack) {
     let way_back = std::iter::successors(good_before(stack, u64::MAX), |good| good_before(stack, good.origin));
-    let needed: Vec<u64> =
-        way_back.take(KEPT_GOOD).flat_map(|good| [good.number, requested(stack, good).number]).collect();
+    let way_back = way_back.take(KEPT_GOOD).flat_map(|good| [good, requested(stack, good)]);
+    let needed: Vec<u64> = way_back.chain(failed_request(stack)).map(|it| it.number).collect();
     let oldest = stack.deployments.iter().rposition(|kept| !needed.contains(&kept.number));
-    debug_assert!(oldest > Some(1), "a rollback and the revision that it undoes stay");
-    stack.deployments.remove(oldest.unwrap_or(MAX_REVISIONS));
+    // A rollback and the revision that it undoes stay.
+    stack.deployments.remove(oldest.filter(|at| *at > 1).unwrap_or(MAX_REVISIONS));
 }
 
 /// Ends the deployment in progress, if there is one.

@@ -64,7 +64,7 @@ use batch::StepBatch;
 pub(crate) use content::{keeps_version, missing_services};
 pub use deploy::watched_until;
 pub use error::Error;
-pub use history::MANAGERS;
+pub(crate) use history::failed_request;
 pub use removal::remove;
 pub use request::{Prepared, prepare};
 pub use times::RoundTimes;

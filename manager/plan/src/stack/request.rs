@@ -88,7 +88,7 @@ pub fn prepare(
     if answer.revision == 0 {
         answer.revision = if starts { history::next_number(&stack) - 1 } else { newest };
     }
-    let of_source = tell_source(state, request, &mut answer)?;
+    let of_source = source_action(state, request, &mut answer)?;
     if !starts {
         return Ok(Prepared { commit: Vec::from_iter(of_source), answer, ..Prepared::default() });
     }
@@ -100,7 +100,7 @@ pub fn prepare(
 }
 
 /// What a request means for a stack that follows a repository. Returns the change of its source.
-fn tell_source(
+fn source_action(
     state: &State,
     request: &DeployStackRequest,
     answer: &mut DeployStackResponse,
@@ -221,8 +221,9 @@ fn deploy(
     for (service, given) in content.services.iter_mut().zip(&given.services) {
         service.depends_on.clone_from(&given.depends_on);
     }
+    let without_digests = |content| followed_images::without_digests(state, content);
     if let Some(failed) = source::failed_revision(state, stack, request.attempt)
-        && has_content(state, failed, &content)
+        && content::is_same(without_digests(content::defined(state, failed)), &without_digests(content.clone()))
     {
         let notes = vec![format!("revision {} has this content, and has failed", failed.number)];
         let decision = DeployDecision::Unchanged.into();
@@ -326,27 +327,25 @@ fn repetition(
     preview: &Preview,
 ) -> Option<DeployDecision> {
     // After a rollback by the managers, a revision records that the user has accepted its result.
-    let newest = stack.newest().filter(|newest| newest.undoes == 0 && has_content(state, newest, content))?;
-    let work = stack.work();
+    let newest =
+        stack.newest().filter(|it| it.undoes == 0 && content::is_same(content::defined(state, it), content))?;
+    let (work, settings) = (stack.work(), (requested.keeps_failure, requested.timeout_ns));
+    // Amendments take their settings from a revision, so other ones have to be stored.
+    let has_new_settings =
+        content.services.iter().any(followed_images::has_label) && settings != history::amendment_settings(stack);
     let is_covered = || {
         newest.restores == 0
-            && (newest.keeps_failure, newest.timeout_ns) == (requested.keeps_failure, requested.timeout_ns)
+            && (newest.keeps_failure, newest.timeout_ns) == settings
             && work.removals == preview.removals
             && work.steps.iter().all(|step| step.applied_ns == 0 || !preview.changes_service(&step.name))
     };
     match newest.result() {
-        DeploymentResult::Deployed if preview.changes.is_empty() => Some(DeployDecision::Unchanged),
+        DeploymentResult::Deployed if preview.changes.is_empty() && !has_new_settings => {
+            Some(DeployDecision::Unchanged)
+        }
         DeploymentResult::Deploying if is_covered() => Some(DeployDecision::InProgress),
         _ => None,
     }
-}
-
-/// Whether the files of a revision had this content.
-fn has_content(state: &State, deployment: &StackDeployment, content: &StackRevision) -> bool {
-    let stored = content::of(state, deployment);
-    let leftovers = content::objects(&stored).into_iter().filter(|(_, is_leftover)| *is_leftover);
-    let leftovers: Vec<StackObject> = leftovers.map(|(object, _)| object).collect();
-    content::is_same(content::without(stored, &leftovers), content)
 }
 
 /// What is wrong with the services of an unchanged stack.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skep_proto::image;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FollowedTag, Service, ServiceSpec};
+use skep_proto::v1::{DeploymentResult, FollowedTag, Service, ServiceSpec, Stack};
 
 /// The most digests that a service remembers as used. A tag rarely returns to an older one.
 const MAX_USED: usize = 20;
@@ -17,13 +17,25 @@ pub(super) fn due_at(tag: &FollowedTag, delay: Duration) -> UnixTime {
     first.max(untried + untried.since(first).max(MIN_RETRY_PAUSE))
 }
 
+/// Whether the digest of a tag has had its attempt in a service.
+pub(super) fn is_used(service: &Service, tag: &FollowedTag) -> bool {
+    tag.used_digests.contains(&tag.digest) || has_had(service, tag)
+}
+
+/// Whether the last attempt was an amendment that does not count. One that a user's change has ended counts for the
+/// services that it has reached.
+pub(super) fn is_untried(stack: &Stack, service: &Service, tag: &FollowedTag) -> bool {
+    let amendment = stack.deployment(tag.stack_revision).filter(|it| it.is_untried);
+    amendment.is_some_and(|it| it.result() != DeploymentResult::Replaced || !has_had(service, tag))
+}
+
 /// Whether the service has had the digest of its tag. Revisions before the last digest of the managers do not count:
 /// the service has worked with the one that they have replaced, so the tag may return to it.
-pub(super) fn is_used(service: &Service, tag: &FollowedTag) -> bool {
+fn has_had(service: &Service, tag: &FollowedTag) -> bool {
     let present = service.spec.iter().filter(|_| service.revision >= tag.revision);
     let later = service.history.iter().filter(|earlier| earlier.revision >= tag.revision);
     let mut specs = present.chain(later.flat_map(|earlier| &earlier.spec));
-    tag.used_digests.contains(&tag.digest) || specs.any(|spec| has_digest(spec, &tag.digest))
+    specs.any(|spec| has_digest(spec, &tag.digest))
 }
 
 /// Remembers the digest of a tag for longer than the history of the service does.
@@ -41,7 +53,7 @@ pub(super) fn begin(service: &Service, mut tag: FollowedTag, stack_revision: u64
     FollowedTag { refusal: String::new(), revision: service.revision + 1, stack_revision, ..tag }
 }
 
-/// Lets the last attempt not count.
+/// Forgets the last attempt, so that the digest is deployed again after a pause.
 pub(super) fn cancel(service: &Service, tag: &mut FollowedTag, now: UnixTime) {
     tag.used_digests.retain(|used| *used != tag.digest);
     (tag.revision, tag.stack_revision) = (service.revision + 1, 0);

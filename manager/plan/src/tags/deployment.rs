@@ -12,7 +12,8 @@ use super::attempts;
 use super::following::{self, FollowingService, TagQuery, TagStatus};
 use super::looks::stored_text;
 use crate::access::admit;
-use crate::stack::{Error, MANAGERS, Prepared, amend, defined_services};
+use crate::rollout::MANAGERS;
+use crate::stack::{Error, Prepared, amend, defined_services};
 use crate::validate;
 
 /// The stacks with a service for which the digest that a look has just found has waited for long enough. The empty name
@@ -86,9 +87,9 @@ fn revise(
     now: UnixTime,
     ids: &mut dyn FnMut() -> String,
 ) -> Result<Prepared, Error> {
-    let followers: BTreeSet<&str> = group.iter().map(|it| it.service.name()).collect();
+    let names: BTreeSet<&str> = group.iter().map(|it| it.service.name()).collect();
     let new = (query.image.as_str(), digest);
-    let (mut prepared, has_digest) = amend(state, stack, &followers, new, query.rights(), now, ids)?;
+    let (mut prepared, has_digest) = amend(state, stack, &names, new, query.rights(), now, ids)?;
     if has_digest {
         let number = prepared.answer.revision;
         prepared.commit.extend(group.iter().map(|it| Action::put(with_attempt(it, number))));

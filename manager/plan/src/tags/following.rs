@@ -1,5 +1,6 @@
 //! The services that follow their tags, and what the last look means for each.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,7 +47,7 @@ pub(crate) enum TagStatus {
     Built,
     /// The service has the digest, or no look has succeeded yet.
     Unchanged,
-    /// The digest has failed, or a user has replaced it.
+    /// The digest has failed, or a user has replaced it: in this service, or in another one of its stack.
     Used,
     /// The digest is deployed from this time on.
     Waiting(UnixTime),
@@ -63,7 +64,17 @@ pub(crate) struct FollowingService<'a> {
 
 /// All services that follow their tags.
 pub(crate) fn all(state: &State) -> impl Iterator<Item = FollowingService<'_>> {
-    state.following_services().filter_map(move |service| FollowingService::of(state, service))
+    let mut all: Vec<_> = state.following_services().filter_map(|it| FollowingService::of(state, it)).collect();
+    // A service with a longer delay would otherwise run the stack's jobs with that digest again.
+    let key = |it: &FollowingService<'_>| (it.stack().to_owned(), it.tag.image.clone(), it.tag.digest.clone());
+    let used: BTreeSet<_> =
+        all.iter().filter(|it| it.status == TagStatus::Used && !it.stack().is_empty()).map(key).collect();
+    for following in &mut all {
+        if matches!(following.status, TagStatus::Waiting(_)) && used.contains(&key(following)) {
+            following.status = TagStatus::Used;
+        }
+    }
+    all.into_iter()
 }
 
 impl<'a> FollowingService<'a> {

@@ -15,7 +15,8 @@ use super::following::{self, FollowingService, TagQuery, TagStatus, registry};
 /// The time between two looks is the delay of the service, within these limits.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_mins(5);
-/// That time without a delay, and while a digest is due. It is also the least for tokens and for pauses.
+/// The time between two looks if the delay is zero, or a digest is due. The services of tokens get no shorter one, and
+/// no pause of a registry is shorter.
 const SHORT_INTERVAL: Duration = Duration::from_mins(1);
 /// The longest pause that a registry can ask for. A wrong header must not end the looks for good.
 const MAX_PAUSE: Duration = Duration::from_hours(24);
@@ -46,7 +47,7 @@ pub struct TagLooks {
     ended: BTreeMap<TagQuery, UnixTime>,
     /// The looks that wait for a registry.
     asking: BTreeSet<TagQuery>,
-    /// These, and those that deploy what they have found.
+    /// The looks that have not ended: they wait for a registry, or deploy what they have found.
     running: BTreeSet<TagQuery>,
 }
 
@@ -131,7 +132,7 @@ pub fn record(state: &State, query: &TagQuery, answer: &Result<String, LookFailu
 fn with_digest(state: &State, following: &FollowingService<'_>, digest: &str, now: UnixTime) -> FollowedTag {
     let mut tag = FollowedTag { error: String::new(), error_ns: 0, retry_ns: 0, ..following.tag.clone() };
     let stack = following::stack_of(state, following.service);
-    if stack.is_some_and(|stack| stack.deployment(tag.stack_revision).is_some_and(|attempt| attempt.is_untried)) {
+    if stack.is_some_and(|stack| attempts::is_untried(&stack, following.service, &tag)) {
         attempts::cancel(following.service, &mut tag, now);
     }
     if tag.digest != digest {

@@ -34,6 +34,7 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use super::error::Error;
+use super::history;
 use crate::nodes::require_on_all_nodes;
 pub use settings::access;
 
@@ -41,6 +42,8 @@ pub use settings::access;
 /// manager may have failed. A refusal has changed nothing, unlike a revision that has failed.
 const RETRY_DELAYS: [Duration; 4] =
     [Duration::from_secs(5), Duration::from_secs(30), Duration::from_mins(3), Duration::from_mins(10)];
+/// The time between two looks while an attempt waits for an amendment.
+const AMENDMENT_PAUSE: Duration = Duration::from_secs(5);
 /// How often a follower gets an attempt without an answer. The files may be the reason why it ends.
 const MAX_UNANSWERED: u32 = 3;
 /// The most characters of an error, which may come from a Git server or a task.
@@ -79,8 +82,13 @@ pub fn change(
             // Otherwise a user has changed them during the look, and the next one follows at once.
             if look.settings == next.settings {
                 note_look(&mut next, look, now);
-                answer.due_attempt = deliver(&mut next, now).unwrap_or(0);
-                answer.pause_ns = skep_proto::time::duration_ns(pause_of(&next, now));
+                let pause = if waits_for_amendment(state, &next, now) {
+                    AMENDMENT_PAUSE
+                } else {
+                    answer.due_attempt = deliver(&mut next, now).unwrap_or(0);
+                    pause_of(&next, now)
+                };
+                answer.pause_ns = skep_proto::time::duration_ns(pause);
             }
             vec![Action::put(next)]
         }
@@ -154,6 +162,16 @@ fn due_at(source: &StackSource) -> Option<UnixTime> {
         .then(|| UnixTime::from_ns(attempt.retry_ns))
 }
 
+/// Whether an attempt is due, but a new image is on trial. The commit would fail with that image, or prevent its
+/// rollback. A user's request does not wait for the watch.
+fn waits_for_amendment(state: &State, source: &StackSource, now: UnixTime) -> bool {
+    let stack = state.stack(StackId::new(&source.id)).unwrap_or_default();
+    let Some(amendment) = stack.newest().filter(|it| history::is_amendment(it)) else { return false };
+    let is_watched = now < UnixTime::from_ns(amendment.watched_until_ns);
+    due_at(source).is_some_and(|due| due <= now)
+        && (amendment.result() == DeploymentResult::Deploying || is_watched && !source.attempt().is_requested)
+}
+
 /// Gives the follower the attempt if that is due, and returns its number.
 fn deliver(source: &mut StackSource, now: UnixTime) -> Option<u64> {
     due_at(source).filter(|due| *due <= now)?;
@@ -204,12 +222,11 @@ pub(super) fn accept(state: &State, stack: &str, attempt: u64, revision: u64) ->
     Ok(Action::put(StackSource { attempt, ..Arc::unwrap_or_clone(source) }))
 }
 
-/// The revision whose content a request must not deploy again: the last one, if it has failed and the request is for a
-/// commit that no user has asked for. In a large repository, most commits change nothing for the stack.
+/// The revision whose content must not be deployed again, if the request is for a commit that no user has asked for. In
+/// a large repository, most commits change nothing for the stack.
 pub(super) fn failed_revision<'a>(state: &State, stack: &'a Stack, attempt: u64) -> Option<&'a StackDeployment> {
     of(state, &stack.id).ok().filter(|source| attempt != 0 && !source.attempt().is_requested)?;
-    let newest = stack.newest()?;
-    stack.deployment(newest.undoes).or(Some(newest).filter(|it| it.result() == DeploymentResult::Failed))
+    history::failed_request(stack)
 }
 
 /// The action for a stack that a user has rolled back or emptied. The next commit would usually undo that.

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use skep_plan::stack::source::{self, NewValues};
 use skep_plan::tags::{self, LookFailure, TagLooks};
+use skep_proto::id::ServiceId;
 
 use super::rights::{label, limited};
 use super::*;
@@ -103,6 +105,24 @@ fn find(shop: &mut Shop, after_ns: i64, number: u8) {
 fn release(shop: &mut Shop, number: u8) {
     find(shop, 0, number);
     find(shop, DELAY, number);
+}
+
+/// A task fails after the deployment in progress.
+fn crash(shop: &mut Shop, name: &str) {
+    shop.finish(1);
+    let task = shop.tasks(name).pop_first().unwrap();
+    shop.w.fail(&task);
+    (0..60).for_each(|_| shop.turn(500));
+}
+
+/// A look at the stack's repository finds a commit. Returns the attempt that the follower gets, or 0.
+fn push(shop: &mut Shop, commit: &str) -> u64 {
+    let look = SourceLook { commit: commit.to_owned(), ..SourceLook::default() };
+    let change = SourceChange { stack: "shop".to_owned(), kind: Some(source_change::Kind::Look(look)) };
+    let new = NewValues { follower_id: ServiceId::new("follower"), webhook_secret: "" };
+    let (actions, answer) = source::change(&shop.w.state, &change, "", new, UnixTime::from_ns(shop.w.now)).unwrap();
+    shop.commit(actions);
+    answer.due_attempt
 }
 
 #[test]
@@ -242,12 +262,6 @@ fn a_request_keeps_the_digest_of_its_stack_unless_that_has_failed() {
     assert!(shop.run(&DeployStackRequest { surveys, ..request(only_web(3, 2)) }).is_good());
     assert_eq!(pinned(&shop, "web"), image(2));
 
-    let crash = |shop: &mut Shop, name: &str| {
-        shop.finish(1);
-        let task = shop.tasks(name).pop_first().unwrap();
-        shop.w.fail(&task);
-        (0..60).for_each(|_| shop.turn(500));
-    };
     release(&mut shop, 3);
     assert_eq!(pinned(&shop, "web"), image(3));
     crash(&mut shop, "web");
@@ -264,6 +278,78 @@ fn a_request_keeps_the_digest_of_its_stack_unless_that_has_failed() {
     assert!(shop.stack().newest().unwrap().failed_late && pinned(&shop, "web") == image(4));
     shop.deploy(with_db(5));
     assert_eq!(pinned(&shop, "web"), image(5));
+}
+
+#[test]
+fn a_late_failure_of_an_amendment_does_not_undo_the_rollback_of_a_user() {
+    let files = |db| document([following("web"), service("db", db)]);
+    let mut shop = with_stack(files("good"));
+    shop.deploy(files("bad"));
+    find(&mut shop, 0, 2);
+    shop.w.skip(DELAY);
+    shop.run(&rollback(0));
+    find(&mut shop, 0, 2);
+    crash(&mut shop, "db");
+    assert!(shop.finish(4).failed_late);
+    assert_eq!(shop.image("db"), "good");
+}
+
+#[test]
+fn an_amendment_has_the_settings_of_a_request_that_changes_nothing_else() {
+    let mut shop = with_stack(only_web(1, 1));
+    let keep = DeployStackRequest { keeps_failure: true, ..request(only_web(1, 1)) };
+    assert_eq!(shop.run(&keep).number, 2);
+    assert_eq!(shop.send(&keep).unwrap().decision(), DeployDecision::Unchanged);
+    release(&mut shop, BAD);
+    assert_eq!((shop.finish(3).result(), pinned(&shop, "web")), (DeploymentResult::Failed, image(BAD)));
+}
+
+#[test]
+fn a_commit_waits_for_an_amendment_and_stays_failed_after_it() {
+    let mut shop = with_stack(only_web(1, 1));
+    shop.commit(vec![Action::put(StackSource { id: "shop".to_owned(), ..StackSource::default() })]);
+    let files = document([resolved(following("web"), 1), service("db", BROKEN)]);
+    let broken = |attempt| DeployStackRequest { attempt, ..request(files.clone()) };
+    let attempt = push(&mut shop, "b");
+    assert_eq!(shop.run(&broken(attempt)).result(), DeploymentResult::RolledBack);
+    assert!(!reports(&shop.w, "for commit b, has failed"), "the stack says so itself");
+    // More revisions than a stack keeps.
+    (10..20).for_each(|number| release(&mut shop, number));
+    assert!(pinned(&shop, "web") == image(19) && reports(&shop.w, "for commit b, has failed"));
+
+    assert_eq!(push(&mut shop, "c"), 0, "the amendment is watched");
+    shop.w.skip(DELAY);
+    let attempt = push(&mut shop, "c");
+    let answer = shop.send(&broken(attempt)).unwrap();
+    assert_eq!((answer.decision(), answer.revision), (DeployDecision::Unchanged, 2));
+}
+
+#[test]
+fn a_digest_that_was_rolled_back_does_not_reach_a_service_with_a_longer_delay() {
+    let mut shop = with_stack(document([following("web"), with(following("worker"), |it| label(it, FOLLOW, "1h"))]));
+    release(&mut shop, 2);
+    shop.run(&rollback(0));
+    find(&mut shop, 6 * DELAY, 2);
+    assert_eq!((shop.image("worker"), shop.stack().newest().unwrap().number), (image(1), 3));
+    release(&mut shop, 3);
+    find(&mut shop, 6 * DELAY, 3);
+    assert_eq!(shop.image("worker"), image(3));
+}
+
+#[test]
+fn an_amendment_that_a_change_by_hand_ends_does_not_count_where_it_has_not_arrived() {
+    let mut shop = with_stack(application(1));
+    find(&mut shop, 0, 2);
+    shop.w.skip(DELAY);
+    answer(&mut shop, &Ok(digest(2)));
+    shop.take_steps();
+    let proxy = shop.id("proxy");
+    shop.w.update(&proxy, |spec| container(spec).image = "other".to_owned());
+    assert_eq!((shop.finish(2).result(), pinned(&shop, "web")), (DeploymentResult::Replaced, image(1)));
+    shop.run(&rollback(0));
+    find(&mut shop, 0, 2);
+    find(&mut shop, 2 * DELAY, 2);
+    assert_eq!(pinned(&shop, "web"), image(2));
 }
 
 #[test]
