@@ -78,10 +78,16 @@ pub(super) fn read(
     Ok((content, versions))
 }
 
-/// Lets a service with a host name start first, unless its mode, its data or its ports allow only one task at a time.
+/// Lets a service with visitors start first, unless its mode, its data or its ports allow only one task at a time.
 fn choose_update(spec: &mut ServiceSpec) {
-    let Some(replicas) = spec.replicas().filter(|_| spec.http().is_some()) else { return };
+    let has_visitors = spec.http().is_some() || !spec.endpoint().ports.is_empty();
+    let Some(replicas) = spec.replicas().filter(|_| has_visitors) else { return };
     if spec.task().container().exclusive_mounts().next().is_some() || !spec.endpoint().ports.iter().all(is_mesh) {
+        return;
+    }
+    if spec.http().is_none() {
+        // Without the router's trial, each task has to prove itself.
+        spec.update.get_or_insert_with(|| defaults::update(None)).set_order(UpdateOrder::StartFirst);
         return;
     }
     // A quarter at a time needs little more memory, and ends in four steps.
