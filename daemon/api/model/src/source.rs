@@ -67,14 +67,10 @@ pub struct SourceDetails {
     pub look_error: String,
     /// The newest commit that a look has found.
     pub commit: String,
-    /// Rises with each commit, each change of the variables, and each request to follow.
-    pub attempt: u64,
     /// The revision with the content of that commit; an earlier one if it changes nothing. Absent: there is none yet.
     pub revision: Option<u64>,
     /// Why the commit has no revision. Empty: nothing has failed so far.
     pub refusal: String,
-    /// When the commit is tried again after a refusal. Absent: never.
-    pub retry_at: Option<String>,
 }
 
 impl SourceDetails {
@@ -87,12 +83,12 @@ impl SourceDetails {
     /// A few words about the newest commit.
     pub fn summary(&self) -> String {
         let state = match self.revision {
-            Some(revision) => format!("is revision {revision}"),
+            Some(revision) => format!("has the content of revision {revision}"),
             None if self.paused => "waits".to_owned(),
             None if self.refusal.is_empty() => "is being read".to_owned(),
             None => "is refused".to_owned(),
         };
-        format!("{}commit {:.12} {state}", if self.paused { "paused; " } else { "" }, self.commit)
+        format!("{}newest commit {:.12} {state}", if self.paused { "paused; " } else { "" }, self.commit)
     }
 }
 

@@ -153,10 +153,8 @@ fn source_out(source: &v1::StackSource) -> SourceDetails {
         looked_at: rfc3339(source.looked_ns),
         look_error: source.look_error.clone(),
         commit: attempt.commit.clone(),
-        attempt: attempt.number,
         revision: (attempt.revision != 0).then_some(attempt.revision),
         refusal: attempt.refusal.clone(),
-        retry_at: (attempt.retry_ns != 0).then(|| rfc3339(attempt.retry_ns)),
     }
 }
 

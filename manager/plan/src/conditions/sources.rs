@@ -55,7 +55,7 @@ fn refusal(source: &StackSource) -> Option<Finding> {
     let (name, attempt) = (&source.id, source.attempt());
     let message = explained(&format!("stack {name} can't get commit {:.12}", attempt.commit), &attempt.refusal);
     let again = if attempt.retry_ns == 0 { "to try it again" } else { "it is tried again later, or now with" };
-    let hint = format!("skep service logs {}; {again}: skep stack follow {name}", follower_name(name));
+    let hint = format!("skep service logs --since 1h {}; {again}: skep stack follow {name}", follower_name(name));
     let found = Finding::new(&subjects::stack(name), CommitRefused, message).hint(hint);
     (attempt.refusals > 0 && !source.is_paused).then_some(found)
 }

@@ -111,7 +111,12 @@ fn source_action(
         return changes.then(|| source::accept(state, name, request.attempt, answer.revision)).transpose();
     }
     let Some(followed) = source::view(state, name).filter(|it| !it.is_paused) else { return Ok(None) };
-    let (url, is_rollback) = (&followed.settings().url, request.document.is_none());
+    let (url, is_rollback, attempt) = (&followed.settings().url, request.document.is_none(), followed.attempt());
+    // An administrator deploys what the follower could not.
+    let is_that_commit = attempt.refusals > 0 && request.commit.split('-').next() == Some(&attempt.commit);
+    if is_that_commit && request.rights.is_none() && changes {
+        return source::accept(state, name, attempt.number, answer.revision).map(Some);
+    }
     answer.notes.push(match is_rollback {
         true => format!("the stack does not follow {url} after this rollback, until: skep stack follow {name}"),
         false => format!("the stack follows {url}, and its next commit replaces this revision"),
@@ -211,9 +216,10 @@ fn deploy(
     others.retain(|object| !preview.removals.contains(object));
     if !request.prune {
         check_leftover_writers(state, &stack.id, &given, &others)?;
-        preview
-            .notes
-            .extend(unused.iter().map(|object| format!("{object} is not in the file, and stays without --prune")));
+        let notes = unused.iter().map(|object| format!("{object} is not in the file, and stays without --prune"));
+        // Nobody reads the plan of a commit, so the history has to say it.
+        preview.lasting_notes.extend(notes.clone().filter(|_| request.attempt != 0));
+        preview.notes.extend(notes);
     }
     // The revision has the objects as they will be, so a rollback to it is exact, and equal files give equal revisions.
     let mut content = StackRevision::default();

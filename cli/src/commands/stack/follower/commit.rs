@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
 use skep_client::ByteStream;
 use skep_common::Hinted;
-use skep_compose::{Converted, PathInfo, PathKind, Project, ProjectFiles, Sources};
+use skep_compose::{Converted, PathInfo, PathKind, Problem, Project, ProjectFiles, Sources};
 use skep_model::source::FollowSettings;
 
 use crate::flags::input;
@@ -47,13 +47,14 @@ pub(super) fn read(stack: &str, settings: &FollowSettings, variables: &str) -> R
         stack: Some(stack),
         current_directory,
         access,
-    })?;
+    })
+    .map_err(explain)?;
     // Nobody sees a warning, and an empty password or host name is worse than a commit that waits.
     if let Some(name) = project.unset_variables().first() {
         let hint = format!("add it to the secret of --variables, or give it a default: ${{{name}:-}}");
         bail!(Hinted::new(format!("the variable {name} is not set"), hint));
     }
-    let converted = project.convert(stack, access)?;
+    let converted = project.convert(stack, access).map_err(explain)?;
     for build in &converted.builds {
         ensure!(build.ssh.is_empty(), "the build of {} needs an ssh agent, and a follower has none", build.service);
         for path in build.dockerfile.iter().map(PathBuf::as_path).chain([Path::new(&build.context)]) {
@@ -61,6 +62,17 @@ pub(super) fn read(stack: &str, settings: &FollowSettings, variables: &str) -> R
         }
     }
     Ok(converted)
+}
+
+/// Names the flags of `stack follow` that help.
+fn explain(error: skep_compose::Error) -> anyhow::Error {
+    match error.problem {
+        Problem::NoFile => Hinted::new("there is no compose.yaml", "name its directory with --path").into(),
+        Problem::Unreadable(_) if Path::new(&error.place).ends_with(".env") => {
+            Hinted::new(error.to_string(), "put it into a secret, and name that with --variables").into()
+        }
+        _ => error.into(),
+    }
 }
 
 /// The real path of a file of the commit.

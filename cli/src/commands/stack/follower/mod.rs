@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail};
 use skep_client::Client;
 use skep_common::Hinted;
 use skep_model::source::{FollowerOrder, FollowerRefusal};
-use skep_model::stack::{DeployDecision, DeployRequest};
+use skep_model::stack::{DeployDecision, DeployOptions, DeployRequest};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -45,7 +45,7 @@ pub(super) async fn run(client: &Client, stack: &str) -> Result<()> {
         }
     };
     tokio::select! {
-        () = looks => line("The node has another program"),
+        () = looks => line("Skep was upgraded, so the follower starts again"),
         served = webhook::serve(Arc::clone(&pushed)) => served.context("the webhook fails"),
     }
 }
@@ -77,11 +77,23 @@ async fn deploy(client: &Client, stack: &str, attempt: u64, order: FollowerOrder
     let document = deploy::build(client, stack, converted, true).await?;
     let request =
         DeployRequest { document, prune: settings.prune, commit, attempt: Some(attempt), ..Default::default() };
-    let answer = client.stacks().deploy(stack, &request).await?;
+    let answer = client.stacks().deploy(stack, &request).await;
+    if answer.is_err() && !request.prune && is_valid_with_prune(client, stack, &request).await {
+        let hint = "the stack has a service that the file lacks; follow with --prune, or remove that service";
+        return answer.map(drop).context(Hinted::new("the plan is refused", hint));
+    }
+    let answer = answer?;
     output::text(&plan::text(&answer, Detail::Objects, WIDTH))?;
     if answer.decision == DeployDecision::Unconfirmed {
-        let hint = format!("read the plan, and deploy this commit yourself: skep stack deploy {stack}");
-        bail!(Hinted::new("a service would leave its data, or share it with another stack", hint));
+        let hint =
+            format!("if that is intended, deploy this commit yourself, with its .env: skep stack deploy {stack}");
+        bail!(Hinted::new(format!("it puts data at risk: {}", answer.notes.join("; ")), hint));
     }
     line(format!("Commit {} is revision {}", request.commit, answer.revision))
+}
+
+/// After a rename, the former service still has the port or the host name.
+async fn is_valid_with_prune(client: &Client, stack: &str, request: &DeployRequest) -> bool {
+    let options = DeployOptions { dry_run: true, ..DeployOptions::default() };
+    client.stacks().deploy(stack, &DeployRequest { prune: true, options, ..request.clone() }).await.is_ok()
 }
