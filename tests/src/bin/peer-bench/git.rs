@@ -36,7 +36,7 @@ pub(crate) fn measure() -> Result<()> {
 
 /// Its service has no task, so that only the following is measured.
 fn compose(version: usize) -> String {
-    format!("services: {{web: {{image: whoami, hostname: v{version}, network_mode: none, deploy: {{replicas: 0}}}}}}")
+    format!("services: {{web: {{image: whoami, hostname: v{version}, deploy: {{replicas: 0}}}}}}")
 }
 
 fn rows(lab: &Lab) -> Result<[String; 2]> {
