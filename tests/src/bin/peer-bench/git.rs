@@ -27,7 +27,7 @@ pub(crate) fn measure() -> Result<()> {
     let rows = measured?;
     let text = format!(
         "three managers, and a private repository of `git http-backend` over HTTP. Each stack looks once a\n\
-         minute. The share of a core is that of all processes on the three nodes, beyond an idle swarm.\n\n\
+         minute. The share of a core is that of the three daemons and all containers, beyond an idle swarm.\n\n\
          | what | result | budget |\n|---|---|---|\n{}\n",
         rows.join("\n")
     );
@@ -47,9 +47,9 @@ fn rows(lab: &Lab) -> Result<[String; 2]> {
     server.commit(&[("compose.yaml", &compose(0))])?;
     let follow = |stack: &str| format!("stack follow {stack} {} --credentials git", server.url);
 
-    let before = idle_percent()?;
+    let before = idle_percent(lab)?;
     (0..STACKS).try_for_each(|number| skep(lab, &follow(&format!("s{number}"))).map(drop))?;
-    let added = idle_percent()? - before;
+    let added = idle_percent(lab)? - before;
 
     let secret = webhook_secret(&skep(lab, &format!("{} --webhook hooks.test", follow("shop")))?)?;
     (0..STACKS).try_for_each(|number| skep(lab, &format!("stack rm s{number}")).map(drop))?;
@@ -74,18 +74,21 @@ fn rows(lab: &Lab) -> Result<[String; 2]> {
     ])
 }
 
-fn idle_percent() -> Result<f64> {
+fn idle_percent(lab: &Lab) -> Result<f64> {
     sleep(Duration::from_secs(20));
-    let before = lab_seconds()?;
+    let before = lab_seconds(lab)?;
     sleep(IDLE_PERIOD);
-    Ok(100.0 * (lab_seconds()? - before) / IDLE_PERIOD.as_secs_f64())
+    Ok(100.0 * (lab_seconds(lab)? - before) / IDLE_PERIOD.as_secs_f64())
 }
 
-/// The processor time of all processes of the nodes.
-fn lab_seconds() -> Result<f64> {
+/// The processor time of the daemons, which fetch, and of all shims and containers, with that of their ended children.
+fn lab_seconds(lab: &Lab) -> Result<f64> {
+    let daemons = ["n1", "n2", "n3"].map(|node| lab.daemon_pid(node));
     let is_own = |process: &procfs::process::Process| {
-        process.cgroups().is_ok_and(|groups| groups.0.iter().any(|group| group.pathname.contains(LAB)))
+        daemons.contains(&Some(process.pid))
+            || process.cgroups().is_ok_and(|groups| groups.0.iter().any(|group| group.pathname.contains(LAB)))
     };
     let stats = procfs::process::all_processes()?.flatten().filter(is_own).filter_map(|process| process.stat().ok());
-    Ok(stats.map(|stat| stat.utime + stat.stime).sum::<u64>() as f64 / procfs::ticks_per_second() as f64)
+    let ticks = stats.map(|stat| (stat.utime + stat.stime) as f64 + (stat.cutime + stat.cstime) as f64);
+    Ok(ticks.sum::<f64>() / procfs::ticks_per_second() as f64)
 }
