@@ -34,7 +34,7 @@ pub(crate) struct FollowFlags {
     #[arg(long = "profile", value_name = "PROFILE", requires = "url")]
     profiles: Vec<String>,
     /// Time between two looks at the branch
-    #[arg(long, value_parser = parse::duration, default_value = "1m", value_name = "DURATION", requires = "url")]
+    #[arg(long, value_parser = parse::duration, default_value = "2m", value_name = "DURATION", requires = "url")]
     every: Duration,
     /// Secret with TOKEN or USER:TOKEN, for a private repository
     #[arg(long, value_name = "SECRET", requires = "url")]

@@ -15,8 +15,8 @@ use crate::{POLL_INTERVAL, WAIT_TIMEOUT};
 const LAB: &str = "bench-git";
 const STACKS: usize = 20;
 const PUSHES: usize = 9;
-/// Three looks of each stack.
-const IDLE_PERIOD: Duration = Duration::from_mins(3);
+/// Two looks of each stack.
+const IDLE_PERIOD: Duration = Duration::from_mins(4);
 
 /// Writes the results into the document.
 pub(crate) fn measure() -> Result<()> {
@@ -26,8 +26,8 @@ pub(crate) fn measure() -> Result<()> {
     Lab::down(&plan.name)?;
     let rows = measured?;
     let text = format!(
-        "three managers, and a private repository of `git http-backend` over HTTP. Each stack looks once a\n\
-         minute. The share of a core is that of the three daemons and all containers, beyond an idle swarm.\n\n\
+        "three managers, and a private repository of `git http-backend` over HTTP. Each stack looks every two\n\
+         minutes, the default. The share of a core is that of the three daemons and all containers, beyond an idle swarm.\n\n\
          | what | result | budget |\n|---|---|---|\n{}\n",
         rows.join("\n")
     );
