@@ -349,7 +349,8 @@ impl<'a> Draft<'a> {
         matches!(outcome, Ok(Some(_)))
     }
 
-    /// Orders the actions so that each one refers to existing objects only.
+    /// Orders the actions so that each one refers to existing objects only, and so that the plan may end after any of
+    /// them: a large one is several commands, between which the leader may fail.
     pub(crate) fn finish(mut self) -> Plan {
         let (base, state) = (self.base, &self.state);
         let mut actions = Vec::with_capacity(self.created.len() + self.tasks.len());
@@ -375,10 +376,12 @@ impl<'a> Draft<'a> {
         actions.extend(self.renamed);
         actions.extend(self.records.into_values());
         actions.extend(self.nodes.into_values().map(Action::new));
+        // A task leaves its slot before another one enters it. Otherwise both might start.
+        self.tasks.retain(|id, _| state.task(id).is_some());
+        actions.extend(self.tasks.extract_if(.., |_, it| it.deregister).map(|(_, change)| Action::new(change)));
         actions.extend(new_tasks(state, &self.created, &self.deferred).map(Action::put));
+        actions.extend(self.tasks.into_values().map(Action::new));
         let is_stored = |id: &TaskId| base.task(id).is_some();
-        let changed = self.tasks.into_iter().filter(|(id, _)| state.task(id).is_some());
-        actions.extend(changed.map(|(_, change)| Action::new(change)));
         for kind in REMOVAL_ORDER {
             for id in self.removed.remove(&kind).unwrap_or_default() {
                 let version = match kind {

@@ -147,6 +147,16 @@ fn replay(services: Vec<Shape>, steps: Vec<Step>) {
     steps.into_iter().for_each(|step| take(&mut w, step));
 }
 
+/// Three of the tasks have no room, so the update exchanges them in its first round. Then they get room.
+#[test]
+fn a_plan_may_end_after_any_action() {
+    for actions in 0..24 {
+        let update = Step::Common(Op::Update { service: 0, image: 2, parallelism: 0, action: 0 });
+        let turn = Step::Common(Op::Turn { ms: 1, steps: 4 });
+        replay(vec![(15, 3, 2, false)], vec![update, Step::PartialPlan(actions), Step::Join, Step::Join, turn]);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 30, max_shrink_iters: 400, ..ProptestConfig::default() })]
 
