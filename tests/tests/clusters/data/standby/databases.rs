@@ -154,6 +154,17 @@ impl<'a> WrittenDatabase<'a> {
             ensure!(volume["Standby"]["Automatic"] == true && volume["Standby"]["Current"] == true, "{volume}");
             Ok([&volume["Node"], &volume["Standby"]["Node"]].map(|node| node.as_str().unwrap_or_default().to_owned()))
         })
+        .with_context(|| self.diagnosis())
+    }
+
+    /// What the managers know about the volumes, and the reason that they give for a missing standby.
+    fn diagnosis(&self) -> String {
+        let (lab, name) = (&self.cluster.lab, &self.name);
+        let commands = [&["status"][..], &["node", "ls"], &["volume", "ls", "--all"], &["service", "ps", name]];
+        let outputs = commands.iter().filter_map(|command| lab.skep("n1", command).ok());
+        let outputs = outputs.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+        let moves = ["", "-extra"].map(|suffix| api(&lab.socket("n1"), &format!("/swarm/moves/{name}{suffix}")));
+        outputs.chain(moves.iter().flatten().map(ToString::to_string)).collect::<Vec<_>>().join("\n")
     }
 
     /// Checks that the volume has failed over from a node, and notes the reported loss.
