@@ -147,7 +147,8 @@ fn replay(services: Vec<Shape>, steps: Vec<Step>) {
     steps.into_iter().for_each(|step| take(&mut w, step));
 }
 
-/// Three of the tasks have no room, so the update exchanges them in its first round. Then they get room.
+/// Three tasks fit on no node, so the first plan of the update replaces them. The log stores only a part of that plan.
+/// When two more nodes join, no slot may run both its old and its new task.
 #[test]
 fn a_plan_may_end_after_any_action() {
     for actions in 0..24 {

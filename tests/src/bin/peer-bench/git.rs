@@ -55,6 +55,7 @@ fn rows(lab: &Lab) -> Result<[String; 2]> {
     (0..STACKS).try_for_each(|number| skep(lab, &format!("stack rm s{number}")).map(drop))?;
     let mut seconds = Vec::new();
     for version in 1..=PUSHES {
+        // The follower limits the rate of its looks, and that delay must not be part of the measurement.
         sleep(Duration::from_secs(2));
         let (commit, pushed) = (server.commit(&[("compose.yaml", &compose(version))])?, Instant::now());
         ensure!(send_webhook(lab, "n1", "shop", &secret)? == "202");
@@ -74,6 +75,7 @@ fn rows(lab: &Lab) -> Result<[String; 2]> {
     ])
 }
 
+/// The share of a core during [`IDLE_PERIOD`], after a warm-up. Both are fixed times, and wait for no event.
 fn idle_percent(lab: &Lab) -> Result<f64> {
     sleep(Duration::from_secs(20));
     let before = lab_seconds(lab)?;
