@@ -67,7 +67,7 @@ impl AuditLog {
         let is_wanted = caller.is_some()
             && match access {
                 None | Some(Access::Read(_) | Access::Logs(_) | Access::ExecAndFiles(On::Process)) => false,
-                // A follower looks each minute. Its builds and deployments are recorded.
+                // The looks of a follower would fill the log. Its builds and deployments are recorded.
                 Some(Access::Following) => caller.is_some_and(|it| it.permit().is_none()),
                 Some(Access::ExecAndFiles(On::Container)) => true,
                 // Those that read return keys and files.
