@@ -69,14 +69,16 @@ impl skep_engine::Agent for TaskAgent {
         self.images.waits_for(spec)
     }
 
-    fn files<'a>(&'a self, task_id: &'a TaskId) -> BoxFuture<'a, skep_engine::Result<Vec<InjectedFile>>> {
+    fn await_start<'a>(&'a self, task_id: &'a TaskId) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let mut assigned = self.assigned.clone();
-            let delivered = assigned.wait_for(|held| translate::has_files(held, task_id));
-            // After the timeout, the error names the missing secret or config.
+            let delivered = assigned.wait_for(|held| translate::can_start(held, task_id));
             drop(tokio::time::timeout(FILES_TIMEOUT, delivered).await);
-            translate::files(&self.assigned.borrow(), task_id, &self.node)
-                .map_err(|error| skep_engine::Error::Invalid(error.to_string()))
         })
+    }
+
+    fn files(&self, task_id: &TaskId) -> skep_engine::Result<Vec<InjectedFile>> {
+        translate::files(&self.assigned.borrow(), task_id, &self.node)
+            .map_err(|error| skep_engine::Error::Invalid(error.to_string()))
     }
 }

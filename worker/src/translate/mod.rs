@@ -240,6 +240,13 @@ pub(crate) fn has_files(assignments: &Assignments, task_id: &TaskId) -> bool {
     container::spec(assigned).is_none_or(|spec| container::files(assignments, spec).is_ok())
 }
 
+/// Whether the managers have not stopped a task, and have sent its secrets and configs.
+pub(crate) fn can_start(assignments: &Assignments, task_id: &TaskId) -> bool {
+    let task = assignments.task(task_id).and_then(|assigned| assigned.task.as_ref());
+    task.is_some_and(|task| Desired::from_state(task.desired_state()) <= Desired::Running)
+        && has_files(assignments, task_id)
+}
+
 /// The files of a task's secrets and configs. The error names a missing one, or describes what is wrong with a
 /// template.
 pub(crate) fn files(

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backon::BackoffBuilder as _;
+use futures::FutureExt as _;
 use parking_lot::Mutex;
 use skep_lifecycle::{Command, Container, Desired, Facts, Failure, Goal, Lifecycle, Sandbox};
 use skep_proto::id::OwnedTaskId;
@@ -221,8 +222,14 @@ impl ManagerLink {
     }
 
     /// Runs the work of a command with the permit that it needs. A new assignment interrupts idle commands, and the
-    /// waits for the image, for exclusive resources and for networks.
-    pub(crate) async fn perform(&mut self, command: Command, work: impl Future<Output = Result<()>>) -> CommandOutcome {
+    /// waits for the image, for exclusive resources, for networks and for data. Other work must not wait for the
+    /// managers: it would go on with a goal that they have changed.
+    pub(crate) async fn perform(
+        &mut self,
+        command: Command,
+        steps: &impl TaskSteps,
+        work: impl Future<Output = Result<()>>,
+    ) -> CommandOutcome {
         match self.acquire_permit(command).await {
             CommandOutcome::Done(Ok(())) => {}
             other => return other,
@@ -230,8 +237,21 @@ impl ManagerLink {
         if let Some(why) = self.disk_refusal().filter(|_| command.is_part_of_start()) {
             return CommandOutcome::Done(Err(Error::Invalid(why)));
         }
+        if matches!(command, Command::CreateContainer | Command::RenewContainer) {
+            let task = self.task();
+            // Boxed, so that the supervisor of an idle container stays small.
+            match Box::pin(self.run(command, true, steps.await_data(&task).map(Ok))).await {
+                CommandOutcome::Done(Ok(())) => {}
+                other => return other,
+            }
+        }
         let waits =
             command.is_idle() || matches!(command, Command::EnsureImage | Command::Reserve | Command::AwaitNetworks);
+        self.run(command, waits, work).await
+    }
+
+    /// `waits`: the work has no effects that an interruption could leave incomplete.
+    async fn run(&mut self, command: Command, waits: bool, work: impl Future<Output = Result<()>>) -> CommandOutcome {
         let (task, mut permit) = (self.task(), self.permit.take());
         let (mut wanted, mut connected) = (self.wanted.clone(), self.connected.clone());
         let outcome = {

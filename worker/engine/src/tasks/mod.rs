@@ -138,10 +138,13 @@ pub trait Agent: Send + Sync + 'static {
     fn image<'a>(&'a self, spec: &'a ContainerSpec) -> Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>;
     /// Describes why the image transfer is delayed, if there is an unusual reason.
     fn image_waits_for(&self, spec: &ContainerSpec) -> Option<String>;
-    /// The files of a task's secrets and configs, once this node has them; an error names one that did not come in
-    /// time.
-    fn files<'a>(&'a self, task_id: &'a TaskId)
-    -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>>> + Send + 'a>>;
+    /// Waits for a limited time until the newest assignments let a task start, and have its secrets and configs.
+    fn await_start<'a>(&'a self, task_id: &'a TaskId) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+    /// The files of a task's secrets and configs.
+    ///
+    /// # Errors
+    /// This node lacks one of them, or a template is not valid.
+    fn files(&self, task_id: &TaskId) -> Result<Vec<InjectedFile>>;
 }
 
 /// The channels that pass each task's desired state to its supervisor.

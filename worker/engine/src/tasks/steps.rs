@@ -62,6 +62,9 @@ pub(crate) trait TaskSteps: Send + Sync + 'static {
     fn find(&self, entry: &Arc<ContainerEntry>, task: &AssignedTask) -> impl StepFuture<Facts>;
     /// Fetches the images of a task if this node lacks them, and checks what does not depend on its predecessor.
     fn ensure_image(&self, entry: &ContainerEntry, task: &AssignedTask) -> impl StepFuture<()>;
+    /// Waits for a limited time until the volumes, secrets and configs of a task can be used. The creation of its
+    /// container reports those that can't.
+    fn await_data(&self, task: &AssignedTask) -> impl Future<Output = ()> + Send;
     /// Probes once whether the process accepts connections on the required ports.
     fn is_ready(
         &self,
@@ -169,6 +172,13 @@ impl TaskSteps for NodeSteps {
         // The id is kept, because the name may refer to another image when the container is created or renewed.
         entry.set_record(LocalContainer { image_id: image.id, ..task.container.container.clone() });
         Ok(())
+    }
+
+    async fn await_data(&self, task: &AssignedTask) {
+        let volumes = task.container.container.spec.iter().flat_map(|spec| volumes::names_of(&spec.mounts));
+        self.0.0.volumes.wait_until_thawed(&Vec::from_iter(volumes)).await;
+        // Last, because that wait also ends if another node has got the volumes. The task would create empty ones.
+        task.agent().await_start(&task.container.task_id).await;
     }
 
     async fn is_ready(&self, entry: &ContainerEntry, task: &TaskContainer, required: RequiredPorts) -> bool {
@@ -361,7 +371,7 @@ impl Containers {
         netns: Option<PathBuf>,
     ) -> Result<skep_runtime::ContainerSpec> {
         let TaskContainer { task_id, exclusive, .. } = task.container.as_ref();
-        let files = task.agent().files(task_id).await?;
+        let files = task.agent().files(task_id)?;
         // A renewed container keeps its record.
         if entry.record().created_ns == 0 {
             entry.set_record(LocalContainer {
@@ -381,7 +391,6 @@ impl Containers {
         let owning_service = Some(service).filter(|_| !container.spec.as_ref().is_some_and(ContainerSpec::is_idle));
         volumes::mark_for_task(&container.id, owning_service, task.container.limited_stack(), &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();
-        self.0.volumes.wait_until_thawed(&volumes).await;
         let has_own_processes = container.spec.as_ref().is_none_or(|spec| spec.pid_mode.is_empty());
         if has_own_processes && task.container.disk.as_ref().is_none_or(|it| it.admits(skep_runtime::btrfs::MAGIC)) {
             self.0.volumes.place_new_volumes(&mounts).await;

@@ -33,6 +33,8 @@ struct Fake {
     gate: Option<Semaphore>,
     making: AtomicUsize,
     most: AtomicUsize,
+    /// Volumes can't be used.
+    lacks_data: AtomicBool,
     /// Processes accept no connections.
     deaf: AtomicBool,
     /// Processes go on after they were told to stop.
@@ -61,6 +63,11 @@ impl TaskSteps for Fake {
     }
     async fn ensure_image(&self, _: &ContainerEntry, _: &AssignedTask) -> Result<()> {
         self.note("image")
+    }
+    async fn await_data(&self, _: &AssignedTask) {
+        if self.lacks_data.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
     }
     async fn is_ready(&self, _: &ContainerEntry, _: &TaskContainer, _: RequiredPorts) -> bool {
         !self.deaf.load(Ordering::Relaxed)
@@ -192,8 +199,12 @@ impl Agent for Statuses {
         None
     }
 
-    fn files<'a>(&'a self, _: &'a TaskId) -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>>> + Send + 'a>> {
-        Box::pin(async { Ok(Vec::new()) })
+    fn await_start<'a>(&'a self, _: &'a TaskId) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
+        Box::pin(async {})
+    }
+
+    fn files(&self, _: &TaskId) -> Result<Vec<InjectedFile>> {
+        Ok(Vec::new())
     }
 }
 
@@ -339,6 +350,27 @@ async fn a_manager_that_comes_back_during_the_pause_decides() {
     assert_eq!(world.statuses.get("t").map(|s| s.state()), Some(TaskState::Running));
     world.connected.send_replace(Some("manager".to_owned()));
     world.reach(TaskState::Failed).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_is_stopped_while_it_waits_for_its_data_creates_nothing() {
+    let is_waiting = |world: &World| world.statuses.get("t").is_some_and(|status| status.error.starts_with("waiting"));
+    let world = World::new(Fake { lacks_data: AtomicBool::new(true), ..Fake::default() });
+    world.want(Some(TaskState::Running));
+    world.until("waiting", || is_waiting(&world)).await;
+    world.want(Some(TaskState::Shutdown));
+    world.reach(TaskState::Shutdown).await;
+    assert_eq!(*world.steps.done.lock(), ["image", "open", "wires", "close"]);
+
+    // The end of a lease has killed the process, and the node restarts it by itself.
+    let world = World::running(Fake::default()).await;
+    world.connected.send_replace(None);
+    world.steps.lacks_data.store(true, Ordering::Relaxed);
+    world.steps.exits.notify_one();
+    world.until("waiting", || is_waiting(&world)).await;
+    world.want(Some(TaskState::Shutdown));
+    world.reach(TaskState::Failed).await;
+    assert_eq!(world.steps.done.lock()[4..], ["start", "wait", "close"]);
 }
 
 #[tokio::test]

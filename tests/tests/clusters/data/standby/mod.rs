@@ -95,18 +95,20 @@ fn fail_over(
                 cluster.skep(&victim, &["volume", "rm", former])
             })?;
         }
+        let left = cluster.skep(&victim, &["volume", "ls", "--quiet"])?;
+        ensure!(!left.contains(&database.name), "{victim} can't be the standby of {}: {left}", database.name);
     }
     Ok(())
 }
 
 #[test]
-fn postgresql_survives_a_power_failure_and_a_frozen_node() -> Result<()> {
+fn postgresql_survives_a_power_failure_a_partition_and_a_frozen_node() -> Result<()> {
     let Some(cluster) = cluster("failover", 3 << 30)? else { return Ok(()) };
     if !build(&cluster, POSTGRESQL)? {
         return Ok(());
     }
     let mut database = WrittenDatabase::create(&cluster, "postgresql", "db", AUTO, 0.1)?;
-    for fault in [Fault::PowerFailure, Fault::FrozenPartition] {
+    for fault in [Fault::PowerFailure, Fault::Partition, Fault::FrozenPartition] {
         fail_over(&cluster, &mut [&mut database], fault, |_| Ok(()))?;
     }
     let status = String::from_utf8(cluster.lab.skep("n1", &["status"])?.stdout)?;

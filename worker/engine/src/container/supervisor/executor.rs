@@ -82,6 +82,10 @@ impl<S: Steps + TaskSteps> Executor<S> {
         &self.entry
     }
 
+    pub(crate) fn steps(&self) -> &S {
+        &self.steps
+    }
+
     /// Carries out a command within its deadline, and records a success in `lifecycle`. `task`: the container's task.
     /// `request`: the user's request that has caused the command.
     pub(crate) async fn carry_out(

@@ -194,7 +194,7 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
         let work = self.executor.carry_out(command, &mut self.lifecycle, task, request, options);
         let work = async {
             match &mut self.link {
-                Some(link) => link.perform(command, work).await,
+                Some(link) => link.perform(command, self.executor.steps(), work).await,
                 None => CommandOutcome::Done(work.await),
             }
         };
