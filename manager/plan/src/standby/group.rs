@@ -47,7 +47,7 @@ pub(crate) enum Unprotected {
     Ineligible(#[from] Ineligible),
     #[error("it is not converted to a subvolume yet; that restarts its services once")]
     Unconverted,
-    #[error("no other node is active, has btrfs and enough space, and suits its services")]
+    #[error("no other node is active, suits its services, and has btrfs, enough space and no volume with its name")]
     NoNode,
     #[error("its standby {0} does not answer")]
     Away(String),
