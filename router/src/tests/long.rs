@@ -93,7 +93,9 @@ async fn start(name: &str, script: &str, directory: &Path) -> Result<Option<(Soc
     command.args(["-c", &format!("exec > log 2>&1\n{script}")]).current_dir(directory).process_group(0);
     let mut group = ProcessGroup(command.env("PACKAGE", package).env("PORT", server.port().to_string()).spawn()?);
     let (began, mut attempts) = (std::time::Instant::now(), tokio::time::interval(Duration::from_millis(200)));
-    while !fetch(server, "a/admin/x", "").await.is_ok_and(|answer| answer.contains(SECRET)) {
+    // From another address. Otherwise the socket may get the free port of the server, and connect to itself.
+    let ask = async || Wire::open(2, server, get("a/admin/x", "Connection: close\r\n")).await?.rest().await;
+    while !ask().await.is_ok_and(|answer| answer.contains(SECRET)) {
         let is_starting = group.0.try_wait()?.is_none() && began.elapsed() < START_TIMEOUT;
         ensure!(is_starting, "{name} does not serve: {}", fs::read_to_string(directory.join("log"))?);
         attempts.tick().await;
