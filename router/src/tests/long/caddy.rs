@@ -28,8 +28,8 @@ const REFERENCE: &str = include_str!("../../../../docs/reference/router.md");
 /// The rows are described there.
 const VARIATIONS: &str = include_str!("variations.txt");
 const COMBINATIONS: usize = 3000;
-/// Without full duplex, Caddy closes the body of a request when it flushes the response. If its client has not yet
-/// read to the end of that body, it aborts the exchange.
+/// Without full duplex, Caddy closes the body of a request when it flushes the response. If it has not yet read
+/// the end of that body, it aborts the exchange.
 const CADDY: &str = r#"cat > Caddyfile <<END
     {
         admin off

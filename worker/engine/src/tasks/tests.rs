@@ -99,7 +99,7 @@ impl Steps for Fake {
         self.note("open")
     }
     async fn await_networks(&self, _: &ContainerEntry) -> Result<()> {
-        self.note("wires")
+        self.note("networks")
     }
     async fn create(&self, entry: &Arc<ContainerEntry>, _: Option<&AssignedTask>) -> Result<()> {
         *self.created.lock() = Some(Arc::clone(entry));
@@ -287,7 +287,7 @@ async fn stopping_a_container_emits_events_in_order() {
     let end = [Kill { signal: 3 }, Die { exit_code: 0 }, Stop, Destroy];
     assert_eq!(world.told()[2..], end);
     let done = world.steps.done.lock().clone();
-    assert_eq!(done, ["image", "open", "wires", "create", "start", "stop", "close", "remove"]);
+    assert_eq!(done, ["image", "open", "networks", "create", "start", "stop", "close", "remove"]);
 }
 
 #[tokio::test]
@@ -360,7 +360,7 @@ async fn a_task_that_is_stopped_while_it_waits_for_its_data_creates_nothing() {
     world.until("waiting", || is_waiting(&world)).await;
     world.want(Some(TaskState::Shutdown));
     world.reach(TaskState::Shutdown).await;
-    assert_eq!(*world.steps.done.lock(), ["image", "open", "wires", "close"]);
+    assert_eq!(*world.steps.done.lock(), ["image", "open", "networks", "close"]);
 
     // The end of a lease has killed the process, and the node restarts it by itself.
     let world = World::running(Fake::default()).await;

@@ -41,7 +41,7 @@ impl Supervised {
     }
 }
 
-const START: [&str; 5] = ["begin", "open", "wires", "create", "start"];
+const START: [&str; 5] = ["begin", "open", "networks", "create", "start"];
 
 #[tokio::test(start_paused = true)]
 async fn requests_are_answered_when_they_are_complete() {
