@@ -12,7 +12,7 @@
 //! 2. When a level or another fact changes (`worker/src/facts/mod.rs`), the next report carries all facts.
 //! 3. The manager validates them (`manager/plan/src/untrusted/facts.rs`), compares them with the state at each
 //!    heartbeat, and forwards them to the leader until they are stored (`manager/src/dispatch/facts.rs`).
-//! 4. `manager/plan/src/facts/hindrance.rs` says what a fault means for tasks: the scheduler chooses the node last or
+//! 4. `manager/plan/src/facts/taint.rs` says what a fault means for tasks: the scheduler chooses the node last or
 //!    never, and a task that waits there is replaced.
 //!
 //! # Walk: an image of a service

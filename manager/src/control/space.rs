@@ -1,7 +1,7 @@
 //! Keeps the last space of managers with full disks for administrators, who need it to remove what has filled them.
 
 use skep_common::Hinted;
-use skep_plan::facts::{Hindrance, hindrance};
+use skep_plan::facts::{Taint, taint};
 use skep_proto::v1::Node;
 use tonic::Status;
 
@@ -14,7 +14,7 @@ impl Control {
             return Ok(());
         }
         let state = self.store.view().state;
-        let is_full = |node: &Node| hindrance(&state, node.id()) == Some(Hindrance::DiskExhausted);
+        let is_full = |node: &Node| taint(&state, node.id()) == Some(Taint::DiskExhausted);
         let full = state.managers().filter(|node| is_full(node)).count();
         if self.raft.is_space_scarce() || needs_unknown_reserves(full, state.managers().count()) {
             return Err(Status::failed_precondition(Hinted::new(

@@ -109,7 +109,7 @@ impl Engine {
             jobs: Jobs::default(),
         }));
         let (runtime, stop) = (Arc::clone(&containers.0.runtime), containers.0.jobs.stop.clone());
-        containers.0.jobs.tasks.spawn(async move { stop.run_until_cancelled(runtime.adjust_ceilings()).await });
+        containers.0.jobs.tasks.spawn(async move { stop.run_until_cancelled(runtime.adjust_cgroup_limits()).await });
         let (pooled, stop) = (volumes.clone(), containers.0.jobs.stop.clone());
         containers.0.jobs.tasks.spawn(async move { stop.run_until_cancelled(pooled.maintain_pool()).await });
         let engine = Self { containers, networks, volumes };

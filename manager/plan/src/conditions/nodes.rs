@@ -24,7 +24,7 @@ use super::observations::Observations;
 use super::subjects;
 use crate::allocate::uses_ingress;
 use crate::defaults;
-use crate::facts::{NodeReport, hindrance_of, report};
+use crate::facts::{NodeReport, taint_of, report};
 use crate::membership::family_conflict;
 use crate::nodes::{down_cause, has_left};
 
@@ -300,8 +300,8 @@ fn add_fault(
     findings: &mut Findings,
 ) {
     let Some(kind) = &fault.kind else { return };
-    let effect = match hindrance_of(fault) {
-        Some(hindrance) if hindrance.prevents_starts() => "; it gets no new tasks",
+    let effect = match taint_of(fault) {
+        Some(taint) if taint.prevents_starts() => "; it gets no new tasks",
         _ => "",
     };
     let mut peers = Vec::new();

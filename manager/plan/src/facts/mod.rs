@@ -3,7 +3,7 @@
 //! A node always reports all its facts, so a report can be repeated or lost without harm. Facts end with their node.
 //! They stay while the node is down, and describe the time before then.
 
-mod hindrance;
+mod taint;
 mod tasks;
 
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{Action, Node, NodeFacts, NodeFault};
 use skep_state::State;
 
-pub use hindrance::{Hindrance, hindrance, hindrance_of};
-pub(crate) use hindrance::{is_stuck, prevents_starts};
+pub use taint::{Taint, taint, taint_of};
+pub(crate) use taint::{is_stuck, prevents_starts};
 pub(crate) use tasks::{FailedRequests, are_credible, failed_requests, has_memory_kill};
 
 /// What the managers know about the facts of a node.

@@ -13,7 +13,7 @@ use skep_proto::v1::{Node, NodeState};
 use skep_state::{Difference, State};
 
 use super::usage;
-use crate::facts::{Hindrance, hindrance};
+use crate::facts::{Taint, taint};
 use crate::nodes::{has_registered, node_state};
 
 /// The number of nodes that keep an image.
@@ -63,7 +63,7 @@ fn keepers(state: &State) -> Vec<&NodeId> {
     let can_keep = |node: &&Arc<Node>| {
         has_registered(node)
             && node_state(node) != NodeState::Down
-            && hindrance(state, node.id()) < Some(Hindrance::DiskFull)
+            && taint(state, node.id()) < Some(Taint::DiskFull)
     };
     let mut keepers: Vec<&NodeId> = state.managers().filter(can_keep).map(|node| node.id()).collect();
     let workers = state.nodes().filter(|node| node.manager.is_none()).filter(can_keep);

@@ -20,7 +20,7 @@ use super::request::{
     current_standby, for_group, is_being_emptied, new_record, put, require_usable, running_move, with_storage,
 };
 use super::views::shortfall;
-use crate::facts::hindrance;
+use crate::facts::taint;
 use crate::orchestrate::settle::drain_waits_until;
 use crate::orchestrate::slots::is_live;
 use crate::schedule::Vacancies;
@@ -169,7 +169,7 @@ impl<'a> DrainPlan<'a> {
         // A node without space or with other data under a name would refuse. It is the last choice, and then says why.
         let is_good = |other: &Node| {
             let mut copies = group.volumes.keys().filter_map(|name| volumes::copy_on(state, &other.id, name));
-            hindrance(state, other.id()).is_none() && has_space(other) && copies.all(|copy| copy.size_bytes == Some(0))
+            taint(state, other.id()).is_none() && has_space(other) && copies.all(|copy| copy.size_bytes == Some(0))
         };
         let can_receive = |other: &Node| {
             stays(other, node, others) && !is_being_emptied(state, other) && require_usable(state, other).is_ok()

@@ -39,7 +39,7 @@ use skep_proto::id::OwnedServiceId;
 use skep_proto::v1::{Service, service_spec::Mode};
 use skep_state::State;
 
-use crate::facts::hindrance;
+use crate::facts::taint;
 use crate::proof::is_available;
 use crate::rollout::Rollout;
 use crate::round::dirty::{Dirty, DirtyServices};
@@ -146,7 +146,7 @@ fn take_steps(draft: &mut Draft<'_>, target: &Target<'_>, slots: &mut Slots<'_>,
     // Slots that do not serve have nothing to lose. A node with a fault may fail the rollout, so its slots are last.
     slots.sort_by_cached_key(|slot| {
         let serving = slot.current.filter(|task| is_available(target.state, task));
-        serving.map(|task| task.node_id().and_then(|id| hindrance(target.state, id)).is_some())
+        serving.map(|task| task.node_id().and_then(|id| taint(target.state, id)).is_some())
     });
     for slot in slots {
         match step::step(target, slot, &mut budget, draft.now) {

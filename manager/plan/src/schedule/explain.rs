@@ -13,7 +13,7 @@ use super::group::Group;
 use super::table::{FAILURE_WINDOW, FAILURES, NodeTable, Refusal};
 use crate::constraint::Mismatch;
 use crate::defaults::TASKS_PER_NODE;
-use crate::facts::Hindrance;
+use crate::facts::Taint;
 use crate::nodes::node_state;
 use crate::round::draft::Draft;
 
@@ -161,7 +161,7 @@ impl Refusals {
         }
         let with_distance = |obstacles: &Obstacles| match (obstacles.of_class, obstacles.first()) {
             (Some(mismatch), _) => (2, mismatch),
-            (None, reason @ (Refusal::NotReady | Refusal::Hindered(_))) => (1, reason),
+            (None, reason @ (Refusal::NotReady | Refusal::Tainted(_))) => (1, reason),
             (None, reason) => (0, reason),
         };
         let reasons: BTreeSet<(u8, Refusal)> = self.counts.keys().map(with_distance).collect();
@@ -192,15 +192,15 @@ impl Obstacles {
 
 /// Names the nodes that were avoided because of their faults, or because the service fails there repeatedly.
 pub(super) fn avoided(table: &NodeTable, failing: &[usize]) -> Option<String> {
-    let mut by_cause: BTreeMap<Option<Hindrance>, Vec<&str>> = BTreeMap::new();
+    let mut by_cause: BTreeMap<Option<Taint>, Vec<&str>> = BTreeMap::new();
     for at in failing.iter().take(MAX_NAMED_NODES) {
-        by_cause.entry(table.hindrance(*at)).or_default().push(table.node(*at).name());
+        by_cause.entry(table.taint(*at)).or_default().push(table.node(*at).name());
     }
     let minutes = FAILURE_WINDOW.as_secs() / 60;
-    let clause = |(hindrance, nodes): (Option<Hindrance>, Vec<&str>)| {
+    let clause = |(taint, nodes): (Option<Taint>, Vec<&str>)| {
         let nodes = nodes.join(", ");
-        match hindrance {
-            Some(hindrance) => format!("avoided {nodes}: {}", hindrance.cause()),
+        match taint {
+            Some(taint) => format!("avoided {nodes}: {}", taint.cause()),
             None => format!(
                 "avoided {nodes}: {FAILURES} or more tasks of the service failed there within {minutes} minutes"
             ),
@@ -222,7 +222,7 @@ fn text(counts: &BTreeMap<Refusal, usize>) -> String {
 fn cause(reason: Refusal) -> Cow<'static, str> {
     match reason {
         Refusal::NotReady => "the nodes that match the service are not available for new tasks".into(),
-        Refusal::Hindered(hindrance) => hindrance.cause().into(),
+        Refusal::Tainted(taint) => taint.cause().into(),
         Refusal::Tasks => format!("node limit of {TASKS_PER_NODE} tasks reached").into(),
         Refusal::Resources => "insufficient resources".into(),
         Refusal::Plugin => "missing plugin".into(),

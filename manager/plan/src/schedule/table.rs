@@ -14,7 +14,7 @@ use skep_state::{NodeBaseline, NodeCounts, State, changed_keys};
 
 use super::group::{Group, reservation};
 use crate::defaults::TASKS_PER_NODE;
-use crate::facts::{Hindrance, hindrance};
+use crate::facts::{Taint, taint};
 use crate::nodes::{machine_answers, node_state};
 use crate::orchestrate::slots::is_live;
 
@@ -27,7 +27,7 @@ pub(super) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Refusal {
     NotReady,
-    Hindered(Hindrance),
+    Tainted(Taint),
     Tasks,
     Resources,
     Plugin,
@@ -46,7 +46,7 @@ struct Row {
     node: Arc<Node>,
     /// The node accepts new tasks.
     available: bool,
-    hindrance: Option<Hindrance>,
+    taint: Option<Taint>,
     free: Resources,
     tasks: u32,
     host_ports: BTreeSet<PublishedPort>,
@@ -93,7 +93,7 @@ pub(super) struct NodeTable {
     bookings: Bookings,
     rows: Vec<Row>,
     indexes: BTreeMap<OwnedNodeId, usize>,
-    /// Nodes that can start tasks, and have a hindrance.
+    /// Nodes that can start tasks, and have a taint.
     impaired: BTreeSet<OwnedNodeId>,
     /// Rows with tasks that were added or taken away, which the state may never get.
     tentative: Vec<usize>,
@@ -265,8 +265,8 @@ impl NodeTable {
         &self.rows[at].node
     }
 
-    pub(super) fn hindrance(&self, at: usize) -> Option<Hindrance> {
-        self.rows[at].hindrance
+    pub(super) fn taint(&self, at: usize) -> Option<Taint> {
+        self.rows[at].taint
     }
 
     /// The number of tasks on the node.
@@ -430,7 +430,7 @@ impl Row {
             node: Arc::clone(node),
             // A slow node may take long to start a task.
             available: active && node_state(node) == NodeState::Ready && !machine_answers(node),
-            hindrance: hindrance(view, node.id()),
+            taint: taint(view, node.id()),
             free: *node.description().resources(),
             tasks: 0,
             host_ports: BTreeSet::new(),
@@ -479,7 +479,7 @@ impl Row {
     }
 
     fn is_impaired(&self) -> bool {
-        self.hindrance.is_some_and(|found| !found.prevents_starts())
+        self.taint.is_some_and(|found| !found.prevents_starts())
     }
 
     fn refusal(&self, counts: &NodeCounts, group: &Group<'_>, full: &[&NetworkId]) -> Option<Refusal> {
@@ -487,8 +487,8 @@ impl Row {
         let attached = |network: &&NetworkId| self.node.attachments.iter().any(|a| a.network_id() == *network);
         if !self.available {
             Some(Refusal::NotReady)
-        } else if let Some(found) = self.hindrance.filter(|found| found.prevents_starts()) {
-            Some(Refusal::Hindered(found))
+        } else if let Some(found) = self.taint.filter(|found| found.prevents_starts()) {
+            Some(Refusal::Tainted(found))
         } else if self.tasks >= TASKS_PER_NODE {
             Some(Refusal::Tasks)
         } else if group.generic || !self.has(&group.reserved) {

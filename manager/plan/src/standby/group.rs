@@ -12,7 +12,7 @@ use skep_state::State;
 
 use super::eligibility::{Ineligible, require_eligible};
 use super::pair::{Pair, answers, failover_of, unsupported_reason};
-use crate::facts::{Hindrance, hindrance};
+use crate::facts::{Taint, taint};
 use crate::moves::{self, MoveError, VolumeGroup};
 use crate::nodes::is_unreachable;
 use crate::rollout::Rollout;
@@ -168,7 +168,7 @@ impl<'a> StandbyGroup<'a> {
     /// Whether the services may start on a node, if it has room.
     fn suits(&self, node: &Node) -> bool {
         node.spec().availability() == Availability::Active
-            && !hindrance(self.state, node.id()).is_some_and(Hindrance::prevents_starts)
+            && !taint(self.state, node.id()).is_some_and(Taint::prevents_starts)
             && self.group.slots().iter().all(|(service, _)| Consumer::of(service).class().check(node).is_ok())
     }
 

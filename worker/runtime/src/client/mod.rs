@@ -5,7 +5,7 @@
 //! deadline.
 
 mod blocking;
-mod ceilings;
+mod cgroup_limits;
 mod error;
 mod files;
 mod resources;
@@ -34,7 +34,7 @@ use crate::spec::{ContainerSpec, Device, Ids, valid_id};
 use crate::state::{AskedToStop, Exit, Record, read, write_atomic};
 use crate::workloads::{Reserve, Workloads};
 use blocking::{Inner, Layer, Liveness, bounding_set, read_only_binary, subdirectories};
-pub use ceilings::LimitHit;
+pub use cgroup_limits::LimitHit;
 pub use error::Error;
 use error::{Result, io_error};
 use shim_socket::{ask, connect};

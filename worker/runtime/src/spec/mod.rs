@@ -399,7 +399,7 @@ pub struct Resources {
     /// Path of the parent cgroup; empty: the daemon's. It is not removed with the container, because it may have other
     /// users.
     pub cgroup_parent: String,
-    /// The id of its service, whose containers share a ceiling. Empty: it has its own.
+    /// The id of its service, whose containers share a cgroup limit. Empty: it has its own.
     pub service: String,
     /// The stack of the token for which it runs; the runtime sets it for a service. It shares the limits of that stack,
     /// and gets a stricter seccomp filter.

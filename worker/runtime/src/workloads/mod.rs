@@ -9,9 +9,10 @@
 //! PARENT/CONTAINER                            started by an earlier version
 //! ```
 //!
-//! The kernel enforces all limits, also without a daemon. The client adjusts them (see `ceiling`). All calls block.
+//! The kernel enforces all limits, also without a daemon. The client adjusts them (see `cgroup_limit`). All calls
+//! block.
 
-mod ceiling;
+mod cgroup_limit;
 mod neighbours;
 mod readings;
 
@@ -25,8 +26,8 @@ use parking_lot::Mutex;
 use crate::cgroup::{Cgroups, Error, SHIMS, WORKLOADS};
 use crate::limits::{self, Setting};
 use crate::spec::{ContainerSpec, Resources};
-pub use ceiling::Resource;
-use ceiling::{Consumer, SharedCapacity};
+pub use cgroup_limit::Resource;
+use cgroup_limit::{Consumer, SharedCapacity};
 use neighbours::SmallNeighbourTable;
 
 // No id of a container begins with an underscore.
@@ -48,7 +49,7 @@ pub struct Reserve {
 pub struct StackLimits {
     /// The name of the stack.
     pub name: String,
-    /// Whether tokens deploy it. Such stacks share a ceiling, and are killed first when memory runs out.
+    /// Whether tokens deploy it. Such stacks share a cgroup limit, and are killed first when memory runs out.
     pub of_tokens: bool,
     /// Memory in bytes.
     pub memory_bytes: Option<u64>,
@@ -94,13 +95,13 @@ pub(crate) struct Workloads {
     sizes: [MachineShare; 2],
     /// By the id of a service.
     stacks: Mutex<BTreeMap<String, StackLimits>>,
-    /// The ceilings do not reflect `stacks` yet.
+    /// The cgroup limits do not reflect `stacks` yet.
     has_new_stacks: AtomicBool,
     /// Bytes of memory by the id of a container.
     reservations: Mutex<BTreeMap<String, u64>>,
     /// The cgroups of containers by their ids. Saves reading their records.
     paths: Mutex<HashMap<String, PathBuf>>,
-    /// What was free when all ceilings were last set. Locked while cgroups are created, limited or removed.
+    /// What was free when all cgroup limits were last set. Locked while cgroups are created, limited or removed.
     last_free: Mutex<[Option<u64>; 2]>,
     /// The counters of the last [`Workloads::new_hits`].
     counters: Mutex<BTreeMap<(Resource, PathBuf), u64>>,
@@ -234,7 +235,7 @@ impl Workloads {
         }
         let (score, reserved) = (&mut spec.process.oom_score_adj, self.reservations.lock().get(&spec.id).copied());
         let reserved = reserved.filter(|_| stack.may_reserve()).unwrap_or(0);
-        *score = ceiling::oom_score(*score, stack.of_tokens, reserved, self.allocatable_memory());
+        *score = cgroup_limit::oom_score(*score, stack.of_tokens, reserved, self.allocatable_memory());
         if stack.of_tokens || stack.memory_bytes.is_some() || stack.nano_cpus.is_some() {
             path.push(component(STACK, &stack.name));
         }
@@ -253,10 +254,10 @@ impl Workloads {
             self.write(group, &[limits::default_cpu_weight(self.cgroups.is_unified())]);
             self.set_weights(group, resources);
             if self.reservations.lock().contains_key(name(path)) {
-                // It lowers the ceilings of the others.
+                // It lowers the cgroup limits of the others.
                 last_free[Resource::Memory as usize] = None;
             }
-            self.set_ceilings(&mut last_free, Some(path));
+            self.set_cgroup_limits(&mut last_free, Some(path));
         }
         Ok(())
     }
@@ -305,13 +306,13 @@ impl Workloads {
         }
     }
 
-    /// Adjusts the ceilings if the free amounts or the quotas have changed, or if `is_forced`.
+    /// Adjusts the cgroup limits if the free amounts or the quotas have changed, or if `is_forced`.
     pub(crate) fn balance(&self, is_forced: bool) {
         let mut last_free = self.last_free.lock();
         if self.has_new_stacks.swap(false, Ordering::Relaxed) || is_forced {
             *last_free = [None; 2];
         }
-        self.set_ceilings(&mut last_free, None);
+        self.set_cgroup_limits(&mut last_free, None);
     }
 
     /// The ids of the containers in which the kernel has killed or refused a process since the last call.
@@ -352,8 +353,8 @@ impl Workloads {
         self.write(group, &limits::settings(&weights, self.cgroups.is_unified(), false));
     }
 
-    /// `added`: a container whose ceilings are set also if nothing else has changed.
-    fn set_ceilings(&self, last_free: &mut [Option<u64>; 2], added: Option<&Path>) {
+    /// `added`: a container whose cgroup limits are set also if nothing else has changed.
+    fn set_cgroup_limits(&self, last_free: &mut [Option<u64>; 2], added: Option<&Path>) {
         let is_earlier = |path: &&PathBuf| path.parent() == Some(&self.parent);
         let earlier: Vec<PathBuf> = self.paths.lock().values().filter(is_earlier).cloned().collect();
         for resource in Resource::ALL {
@@ -402,7 +403,7 @@ impl Workloads {
         reservations.into_iter().filter_map(claim).collect()
     }
 
-    /// Sets the ceilings of the members of a pool, and of the groups below them. `claims`: those within the pool.
+    /// Sets the cgroup limits of the members of a pool, and of the groups below them. `claims`: those within the pool.
     fn divide(&self, mut pool: SharedCapacity, members: &[PathBuf], claims: &[Claim], only: Option<&Path>) {
         let (resource, tokens) = (pool.resource, self.root.join(TOKENS));
         let usage: Vec<u64> = members.iter().map(|path| self.cgroups.used(resource, path)).collect();
@@ -439,14 +440,14 @@ impl Workloads {
                 // A new daemon does not know the quota yet. A lower quota only ends growth.
                 most = if stack.is_none() { current } else { quota.unwrap_or(u64::MAX).max(used.min(current)) };
             }
-            let ceiling = pool.ceiling(member).min(most);
-            if ceiling != current {
-                self.write(path, &[self.cgroups.limit_setting(resource, ceiling)]);
+            let cgroup_limit = pool.cgroup_limit(member).min(most);
+            if cgroup_limit != current {
+                self.write(path, &[self.cgroups.limit_setting(resource, cgroup_limit)]);
             }
             if is_stack || *path == tokens {
                 own.iter_mut().for_each(|claim| claim.is_binding |= is_stack);
                 self.divide(
-                    SharedCapacity { resource, capacity: ceiling, used },
+                    SharedCapacity { resource, capacity: cgroup_limit, used },
                     &self.members(path, only),
                     &own,
                     only,
@@ -459,7 +460,7 @@ impl Workloads {
         self.stacks.lock().values().find(|stack| component(STACK, &stack.name) == cgroup_name).cloned()
     }
 
-    /// Whether the limit of an earlier version's container serves as its ceiling. A move into a group would
+    /// Whether the limit of an earlier version's container serves as its cgroup limit. A move into a group would
     /// leave its memory behind.
     fn adopt(&self, resource: Resource, path: &Path) -> bool {
         let marker = self.marker(resource, path);

@@ -3,7 +3,7 @@
 //! Needs root. Each test uses its own names, and removes everything even if it fails.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout)]
 
-mod ceilings;
+mod cgroup_limits;
 mod crash;
 mod devices;
 mod exec;

@@ -82,7 +82,7 @@ const PROOF: &[&str] = &[
 /// Tests that depend on cgroups or kernel file systems, and are fast enough for an emulated processor.
 const TEST_FILTERS: &str = "limits:: exec::exec_has exec::a_paused isolation::kernel isolation::containers_have isolation::programs \
     isolation::the_ crash::killing crash::orphaned crash::containers_ lifecycle::a_container_is lifecycle::a_running \
-    lifecycle::stop_signals kernel_paths::side devices::rules ceilings::a_stack --skip vm::";
+    lifecycle::stop_signals kernel_paths::side devices::rules cgroup_limits::a_stack --skip vm::";
 
 #[test]
 fn tests_pass_with_cgroup_v2() -> Result<()> {

@@ -139,7 +139,7 @@ async fn a_token_gets_half_of_what_the_kernel_counts_for_each_user() -> Result<(
 }
 
 #[tokio::test]
-async fn containers_of_an_earlier_version_get_a_ceiling_and_keep_their_own_limits() -> Result<()> {
+async fn containers_of_an_earlier_version_get_a_cgroup_limit_and_keep_their_own_limits() -> Result<()> {
     let Some(fixture) = small_node().await? else { return Ok(()) };
     let parent = &fixture.config.cgroup_parent;
     for (id, memory_bytes) in [("unlimited", None), ("limited", Some(16 << 20))] {

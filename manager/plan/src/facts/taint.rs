@@ -8,9 +8,10 @@ use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{DiskState, NodeFacts, NodeFault, Service, Task, TaskState};
 use skep_state::State;
 
-/// Why a node is a bad place for a new task. The worst one is the greatest.
+/// Pressure or a failure that keeps new tasks off a node, like the taints that Kubernetes derives from node conditions.
+/// The worst one is the greatest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Hindrance {
+pub enum Taint {
     /// Its memory is nearly used up.
     Memory,
     /// It reaches no other node over an overlay network.
@@ -27,8 +28,8 @@ pub enum Hindrance {
     DiskStalled,
 }
 
-impl Hindrance {
-    /// Whether no task can start on the node. With other hindrances a task may work, so the node still gets those that
+impl Taint {
+    /// Whether no task can start on the node. With other taints a task may work, so the node still gets those that
     /// have no other one: refusing them would turn a risk into an outage.
     pub fn prevents_starts(self) -> bool {
         self >= Self::DiskExhausted
@@ -47,7 +48,7 @@ impl Hindrance {
     }
 }
 
-impl Display for Hindrance {
+impl Display for Taint {
     /// A clause about the node.
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -62,20 +63,20 @@ impl Display for Hindrance {
 }
 
 /// What a fault means for new tasks on its node. `None`: nothing.
-pub fn hindrance_of(fault: &NodeFault) -> Option<Hindrance> {
+pub fn taint_of(fault: &NodeFault) -> Option<Taint> {
     match fault.kind.as_ref()? {
         // Only the tasks that mount this volume suffer, and they can't run elsewhere.
         Kind::Disk(disk) if !disk.volume.is_empty() => None,
         Kind::Disk(disk) => match disk.state() {
             DiskState::Low => None,
-            DiskState::Full => Some(Hindrance::DiskFull),
-            DiskState::Exhausted => Some(Hindrance::DiskExhausted),
-            DiskState::Failed => Some(Hindrance::DiskFailed),
-            DiskState::Stalled => Some(Hindrance::DiskStalled),
+            DiskState::Full => Some(Taint::DiskFull),
+            DiskState::Exhausted => Some(Taint::DiskExhausted),
+            DiskState::Failed => Some(Taint::DiskFailed),
+            DiskState::Stalled => Some(Taint::DiskStalled),
         },
-        Kind::Memory(_) => Some(Hindrance::Memory),
-        Kind::Network(_) => Some(Hindrance::Network),
-        Kind::Overlay(overlay) => overlay.isolated.then_some(Hindrance::Isolated),
+        Kind::Memory(_) => Some(Taint::Memory),
+        Kind::Network(_) => Some(Taint::Network),
+        Kind::Overlay(overlay) => overlay.isolated.then_some(Taint::Isolated),
         Kind::Clock(_)
         | Kind::Certificate(_)
         | Kind::Backup(_)
@@ -87,19 +88,19 @@ pub fn hindrance_of(fault: &NodeFault) -> Option<Hindrance> {
     }
 }
 
-/// The worst hindrance of a node. A node that has not reported has none.
-pub fn hindrance(state: &State, node_id: &NodeId) -> Option<Hindrance> {
+/// The worst taint of a node. A node that has not reported has none.
+pub fn taint(state: &State, node_id: &NodeId) -> Option<Taint> {
     worst(state.node_facts(NodeFactsId::new(node_id.as_str()))?.as_ref())
 }
 
-/// The worst hindrance of a node with these facts.
-fn worst(facts: &NodeFacts) -> Option<Hindrance> {
-    facts.faults.iter().filter_map(hindrance_of).max()
+/// The worst taint of a node with these facts.
+fn worst(facts: &NodeFacts) -> Option<Taint> {
+    facts.faults.iter().filter_map(taint_of).max()
 }
 
 /// Whether a node with these facts can't start tasks.
 pub(crate) fn prevents_starts(facts: &NodeFacts) -> bool {
-    worst(facts).is_some_and(Hindrance::prevents_starts)
+    worst(facts).is_some_and(Taint::prevents_starts)
 }
 
 /// Whether a task waits for a node that can't start it, and its successor may start elsewhere without waiting for its
@@ -114,6 +115,6 @@ pub(crate) fn is_stuck(state: &State, service: &Service, task: &Task) -> bool {
         task.slot != 0 && !task.job && service.attached_container().is_none() && !has_data
     };
     is_starting
-        && task.node_id().and_then(|id| hindrance(state, id)).is_some_and(Hindrance::prevents_starts)
+        && task.node_id().and_then(|id| taint(state, id)).is_some_and(Taint::prevents_starts)
         && can_move()
 }

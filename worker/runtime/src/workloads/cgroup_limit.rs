@@ -1,7 +1,7 @@
 //! Decides how much memory and how many processes a cgroup may have. Pure.
 //!
 //! When a shared limit is reached, the kernel refuses the next fork, and kills the largest process. So each cgroup
-//! has a ceiling: what its neighbours leave, less a margin. A cgroup that grows reaches its own ceiling first, however
+//! has a limit: what its neighbours leave, less a margin. A cgroup that grows reaches its own limit first, however
 //! fast it is, and the neighbours keep the margin.
 
 /// What containers can use up.
@@ -26,7 +26,7 @@ pub(super) struct SharedCapacity {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Consumer {
     pub(super) used: u64,
-    /// Its ceiling so far.
+    /// Its cgroup limit so far.
     pub(super) current: u64,
     /// By its tasks.
     pub(super) reserved: u64,
@@ -65,17 +65,17 @@ impl SharedCapacity {
         }
     }
 
-    /// The growth that a lower ceiling always permits, also if nothing is free.
+    /// The growth that a lower cgroup limit always permits, also if nothing is free.
     pub(super) fn least_headroom(self) -> u64 {
         self.capacity / 40
     }
 
-    /// The next ceiling of a member.
-    pub(super) fn ceiling(self, Consumer { used, current, reserved, withheld, revocable }: Consumer) -> u64 {
+    /// The next cgroup limit of a member.
+    pub(super) fn cgroup_limit(self, Consumer { used, current, reserved, withheld, revocable }: Consumer) -> u64 {
         let room = self.capacity.saturating_sub(self.used.saturating_sub(used + revocable));
         // Containers without a reservation must also work on a node that is fully reserved, and idle.
         let room = room - withheld.min(room / 3 * 2);
-        // A neighbour's growth must not push the ceiling down to the usage. The cgroup's own growth must not raise it.
+        // A neighbour's growth must not push the limit down to the usage. The cgroup's own growth must not raise it.
         let kept = current.min(used + (room.saturating_sub(used) / 2).max(self.least_headroom()));
         (room - self.margin(room)).max(kept).max(reserved)
     }
@@ -101,27 +101,27 @@ mod tests {
         let capacity = 10_000;
         for resource in Resource::ALL {
             for (steady, step) in [(10, 1), (10, capacity), (6000, 1), (6000, 700), (6000, capacity), (9000, 10)] {
-                let (mut leaked, mut ceilings) = (0, [u64::MAX; 2]);
+                let (mut leaked, mut cgroup_limits) = (0, [u64::MAX; 2]);
                 for _ in 0..2 * capacity {
                     let pool = SharedCapacity { resource, capacity, used: steady + leaked };
-                    ceilings = [(steady, ceilings[0]), (leaked, ceilings[1])]
-                        .map(|(used, current)| pool.ceiling(Consumer { used, current, ..Consumer::default() }));
-                    leaked = (leaked + step).min(ceilings[1]);
+                    cgroup_limits = [(steady, cgroup_limits[0]), (leaked, cgroup_limits[1])]
+                        .map(|(used, current)| pool.cgroup_limit(Consumer { used, current, ..Consumer::default() }));
+                    leaked = (leaked + step).min(cgroup_limits[1]);
                 }
-                let case = format!("{resource:?} {steady} {step}: {ceilings:?}");
-                assert!(steady + leaked + 250 <= capacity && ceilings[0] >= steady + 250, "{case}");
+                let case = format!("{resource:?} {steady} {step}: {cgroup_limits:?}");
+                assert!(steady + leaked + 250 <= capacity && cgroup_limits[0] >= steady + 250, "{case}");
             }
         }
     }
 
     #[test]
     fn reservations_are_kept_free_and_always_permitted() {
-        let ceiling =
-            |used, member| SharedCapacity { resource: Resource::Memory, capacity: 1400, used }.ceiling(member);
+        let cgroup_limit =
+            |used, member| SharedCapacity { resource: Resource::Memory, capacity: 1400, used }.cgroup_limit(member);
         let new = Consumer { current: u64::MAX, ..Consumer::default() };
-        assert_eq!(ceiling(200, Consumer { withheld: 600, ..new }), 530);
-        assert_eq!(ceiling(200, Consumer { withheld: 1200, ..new }), 330, "the node is fully reserved");
-        assert_eq!(ceiling(1300, Consumer { used: 200, reserved: 800, ..new }), 800);
+        assert_eq!(cgroup_limit(200, Consumer { withheld: 600, ..new }), 530);
+        assert_eq!(cgroup_limit(200, Consumer { withheld: 1200, ..new }), 330, "the node is fully reserved");
+        assert_eq!(cgroup_limit(1300, Consumer { used: 200, reserved: 800, ..new }), 800);
     }
 
     #[test]

@@ -51,7 +51,7 @@ impl Runtime {
     }
 
     /// Adjusts the limits that containers share to their usage. Runs until it is dropped.
-    pub async fn adjust_ceilings(&self) {
+    pub async fn adjust_cgroup_limits(&self) {
         let mut known_kills = None;
         for round in (0..FULL_ROUND).cycle() {
             if !self.inner.workloads.is_empty() {
