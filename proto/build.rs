@@ -25,12 +25,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // The first task of a slot lacks these.
         .boxed(".skep.v1.Task.history")
         .boxed(".skep.v1.Task.replaces")
-        .boxed(".skep.v1.Task.objection")
+        .boxed(".skep.v1.Task.failure_reason")
         // Few services have these.
         .boxed(".skep.v1.Service.followed_tag")
         .boxed(".skep.v1.Task.http_listeners")
         .boxed(".skep.v1.ServiceEndpoint.http_listeners")
-        .boxed(".skep.v1.TaskChange.objection")
+        .boxed(".skep.v1.TaskChange.failure_reason")
         .enum_attribute(".skep.v1.Object.kind", "#[derive(derive_more::From)]")
         .enum_attribute(".skep.v1.Action.kind", "#[derive(derive_more::From)]")
         .codec_path("crate::codec::Codec")

@@ -1,6 +1,6 @@
 //! Stacks.
 
-use skep_model::source::{FollowAnswer, FollowRequest, FollowerOrder, FollowerRefusal, SourceFilesQuery};
+use skep_model::source::{FollowAnswer, FollowRequest, GitSyncOrder, GitSyncRefusal, SourceFilesQuery};
 use skep_model::stack::{DeployAnswer, DeployRequest, RollbackRequest, StackDetails, StackRemoval};
 
 use crate::{ByteStream, Client, Result, escape};
@@ -44,18 +44,18 @@ impl Stacks<'_> {
         answer.map_err(|error| error.or_without_route("follow repositories"))
     }
 
-    /// For a follower: asks for a look.
-    pub async fn look(self, stack: &str) -> Result<FollowerOrder> {
+    /// For Git sync: polls the repository.
+    pub async fn poll(self, stack: &str) -> Result<GitSyncOrder> {
         self.0.post(format!("{}/source/look", path(stack))).json().await
     }
 
-    /// For a follower: a tar archive with the files of an attempt.
+    /// For Git sync: a tar archive with the files of an attempt.
     pub async fn source_files(self, stack: &str, attempt: u64) -> Result<ByteStream> {
         self.0.get(format!("{}/source/files", path(stack))).params(&SourceFilesQuery { attempt }).stream().await
     }
 
-    /// For a follower: reports why a commit has got no revision.
-    pub async fn refuse(self, stack: &str, refusal: &FollowerRefusal) -> Result<()> {
+    /// For Git sync: reports why a commit has got no revision.
+    pub async fn refuse(self, stack: &str, refusal: &GitSyncRefusal) -> Result<()> {
         self.0.post(format!("{}/source/refusal", path(stack))).body(refusal).done().await
     }
 

@@ -1,13 +1,13 @@
-//! What the managers and the follower of a stack's repository have to agree on.
+//! What the managers and the Git sync service of a stack's repository have to agree on.
 
-/// The port on which the follower receives webhooks.
+/// The port on which the Git sync service receives webhooks.
 pub const WEBHOOK_PORT: u16 = 8080;
 
-/// The variable of the follower that has the secret of its webhook. Without it, there is none.
+/// The variable of the Git sync service that has the secret of its webhook. Without it, there is none.
 pub const WEBHOOK_SECRET: &str = "SKEP_WEBHOOK_SECRET";
 
-/// The name of the follower's service. It belongs to no stack, so neither a commit nor a token can change it.
-pub fn follower_name(stack: &str) -> String {
+/// The name of the Git sync service. It belongs to no stack, so neither a commit nor a token can change it.
+pub fn git_sync_name(stack: &str) -> String {
     format!("follow-{stack}")
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use skep_api::{Images, Permit};
-use skep_plan::tags::{LookFailure, TagQuery};
+use skep_domain::tags::{PollFailure, TagQuery};
 
 use crate::node::Node;
 
@@ -14,7 +14,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs until it is dropped.
 pub(crate) async fn run(node: Arc<Node>, images: Images) {
-    let ask = move |query: TagQuery, permit: Option<Permit>| -> BoxFuture<'static, Result<String, LookFailure>> {
+    let ask = move |query: TagQuery, permit: Option<Permit>| -> BoxFuture<'static, Result<String, PollFailure>> {
         let images = images.clone();
         Box::pin(async move { images.tag_digest(&query, permit.as_ref()).await })
     };

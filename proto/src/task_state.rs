@@ -1,6 +1,6 @@
 //! The order of task states.
 
-use crate::v1::{Flaw, Objection, Task, TaskNetwork, TaskState, Wait};
+use crate::v1::{FailedCheck, FailureReason, Task, TaskNetwork, TaskState, Wait};
 
 impl TaskState {
     /// Whether the task has ended.
@@ -46,7 +46,7 @@ impl Task {
     }
 
     /// Whether the task is a successor that may not start yet. Its node only gets the image.
-    pub fn is_held(&self) -> bool {
+    pub fn is_prepared(&self) -> bool {
         self.desired_state() == TaskState::Ready
     }
 
@@ -83,38 +83,38 @@ impl Task {
     }
 
     /// What the node of a running task says against it: its probes fail after the readiness timeout, or it is paused.
-    pub fn reported_flaw(&self) -> Flaw {
-        if self.flaw.is_some() { self.flaw() } else { self.status().flaw().unwrap_or_default() }
+    pub fn reported_failed_check(&self) -> FailedCheck {
+        if self.failed_check.is_some() { self.failed_check() } else { self.status().failed_check().unwrap_or_default() }
     }
 
-    /// The objection to the proof of a running task, unless it has ended.
-    pub fn open_objection(&self) -> Option<&Objection> {
-        self.objection.as_deref().filter(|objection| !objection.has_ended && self.observed() == TaskState::Running)
+    /// Why a running task can't be verified, unless that reason has ended.
+    pub fn active_failure_reason(&self) -> Option<&FailureReason> {
+        self.failure_reason.as_deref().filter(|failure_reason| !failure_reason.has_ended && self.observed() == TaskState::Running)
     }
 
     /// Whether the task runs, and something shows that it does not do its work.
-    pub fn is_flawed(&self) -> bool {
-        self.reported_flaw() != Flaw::None || self.open_objection().is_some()
+    pub fn has_failed_check(&self) -> bool {
+        self.reported_failed_check() != FailedCheck::None || self.active_failure_reason().is_some()
     }
 
     /// What is wrong with the task, for people. Empty: nothing is.
     pub fn error(&self) -> &str {
-        self.open_objection().map_or(&self.status().error, |objection| &objection.error)
+        self.active_failure_reason().map_or(&self.status().error, |failure_reason| &failure_reason.error)
     }
 }
 
 impl crate::v1::TaskStatus {
-    /// Converts a report to `Task.flaw`. Nodes send it as the error of a healthy task.
-    pub fn flaw(&self) -> Option<Flaw> {
-        let is_flawed = !self.unhealthy && !self.error.is_empty();
+    /// Converts a report to `Task.failed_check`. Nodes send it as the error of a healthy task.
+    pub fn failed_check(&self) -> Option<FailedCheck> {
+        let has_failed_check = !self.unhealthy && !self.error.is_empty();
         (self.state() == TaskState::Running)
-            .then(|| if is_flawed { Flaw::of_status(self.http_status) } else { Flaw::None })
+            .then(|| if has_failed_check { FailedCheck::of_status(self.http_status) } else { FailedCheck::None })
     }
 }
 
-impl Flaw {
-    /// The flaw of a task that fails requests with this status of HTTP; 0: it gives no answer. A server answers 502 to
-    /// 504 while the application behind it starts.
+impl FailedCheck {
+    /// The failed check of a task that answers requests with this status of HTTP; 0: it gives no answer. A server
+    /// answers 502 to 504 while the application behind it starts.
     pub fn of_status(status: u32) -> Self {
         if matches!(status, 0 | 502..=504) { Self::Unresponsive } else { Self::Errors }
     }

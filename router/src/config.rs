@@ -48,12 +48,14 @@ pub struct Site {
     pub redirects: Vec<String>,
     /// Its ready tasks, by task id.
     pub tasks: BTreeMap<String, SocketAddr>,
-    /// The standing of those that are not regular.
-    pub standings: BTreeMap<String, Standing>,
+    /// The traffic state of those that are not regular.
+    #[serde(rename = "standings")]
+    pub traffic_states: BTreeMap<String, TrafficState>,
     /// The ids of those that serve HTTPS.
     pub tls_tasks: BTreeSet<String>,
     /// For how long after the loss of its last task requests wait for the next one.
-    pub hold: Duration,
+    #[serde(rename = "hold")]
+    pub queue_timeout: Duration,
     /// Whether the route's prefix is removed from the path.
     pub strip_prefix: bool,
     /// Whether requests without TLS are served instead of redirected.
@@ -77,26 +79,28 @@ pub struct Site {
 
 /// Which requests a task gets, the best first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Standing {
+pub enum TrafficState {
     /// All.
     #[default]
     Regular,
     /// Those that can be repeated at a regular task; all, if there is none.
-    Trial,
-    /// Those that no other task has taken while they were held.
-    Flawed,
+    #[serde(rename = "Trial")]
+    Canary,
+    /// Those that no other task has taken while they were queued.
+    #[serde(rename = "Flawed")]
+    LastResort,
 }
 
 impl Site {
-    /// The standing of one of its tasks.
-    pub fn standing(&self, task: &str) -> Standing {
-        self.standings.get(task).copied().unwrap_or_default()
+    /// The traffic state of one of its tasks.
+    pub fn traffic_state(&self, task: &str) -> TrafficState {
+        self.traffic_states.get(task).copied().unwrap_or_default()
     }
 
-    /// The tasks with the best standing, for a process that knows no standings.
+    /// The tasks with the best traffic state, for a process that knows no traffic states.
     pub(crate) fn best_tasks(&self) -> BTreeMap<String, SocketAddr> {
-        let best = self.tasks.keys().map(|id| self.standing(id)).min();
-        self.tasks.iter().filter(|(id, _)| Some(self.standing(id)) == best).map(|(id, at)| (id.clone(), *at)).collect()
+        let best = self.tasks.keys().map(|id| self.traffic_state(id)).min();
+        self.tasks.iter().filter(|(id, _)| Some(self.traffic_state(id)) == best).map(|(id, at)| (id.clone(), *at)).collect()
     }
 }
 

@@ -8,18 +8,18 @@
 //!
 //! # Walk: a host name
 //!
-//! 1. The label `skep.http` is validated (`manager/plan/src/routing/claims.rs`). The service's tasks join the ingress
+//! 1. The label `skep.http` is validated (`manager/domain/src/routing/claims.rs`). The service's tasks join the ingress
 //!    network, and each keeps the ports that it was created with.
-//! 2. The leader gets the certificates that are due (`manager/plan/src/routing/certificates.rs`). An order is in the
+//! 2. The leader gets the certificates that are due (`manager/domain/src/routing/certificates.rs`). An order is in the
 //!    state before the CA validates it (`manager/src/certificates/acme.rs`).
 //! 3. Nodes with a router receive all routes, keys and challenges. They acknowledge a generation when kernel and router
 //!    have it (`worker/src/router/mod.rs`); stops of tasks, orders and deployments wait for that.
 //! 4. The router accepts on the node's ports, and connects from the namespace of the ingress balancer, to routed tasks
 //!    only (`netdrv/plan/src/build/router.rs`).
-//! 5. It repeats what fails at a task on trial, and holds requests while a service has no task
+//! 5. It repeats what fails at a canary, and queues requests while a service has no task
 //!    (`router/src/tasks/send.rs`). Services and tasks that fail (`router/src/tasks/evidence.rs`) become facts of its
 //!    node.
-//! 6. `manager/plan/src/routing/report.rs` tells lists, conditions and deployments whether a route works.
+//! 6. `manager/domain/src/routing/report.rs` tells lists, conditions and deployments whether a route works.
 
 #![forbid(unsafe_code)]
 
@@ -36,7 +36,7 @@ mod traffic;
 
 pub use config::{
     Challenge, Confidential, ForwardAuth, HostPath, KeyPair, MAX_FAILURES, RequestFailure, RouterConfig, RouterStatus,
-    Site, Standing, service_of, site_of_port,
+    Site, TrafficState, service_of, site_of_port,
 };
 pub use control::process::{COMMAND, USER, run};
 pub use control::supervisor::{Error, Places, Wanted, stop, supervise};

@@ -10,9 +10,9 @@
 //!    often after a first sign of a fault, and probes other nodes through the overlay (`netdrv/src/peer_probe.rs`). It
 //!    shares a thread with the session, on which nothing waits for a disk. Measurements become levels with hysteresis.
 //! 2. When a level or another fact changes (`worker/src/facts/mod.rs`), the next report carries all facts.
-//! 3. The manager validates them (`manager/plan/src/untrusted/facts.rs`), compares them with the state at each
+//! 3. The manager validates them (`manager/admission/src/untrusted/facts.rs`), compares them with the state at each
 //!    heartbeat, and forwards them to the leader until they are stored (`manager/src/dispatch/facts.rs`).
-//! 4. `manager/plan/src/facts/taint.rs` says what a fault means for tasks: the scheduler chooses the node last or
+//! 4. `manager/domain/src/facts/taint.rs` says what a fault means for tasks: the scheduler chooses the node last or
 //!    never, and a task that waits there is replaced.
 //!
 //! # Walk: an image of a service
@@ -29,8 +29,8 @@
 //!    document contains the digest of the next one, so a node can't send a different image.
 //! 5. Layers go through `worker/registry/src/transfer.rs` into the store, like those from a registry, and are unpacked
 //!    while others arrive (`worker/image/src/transfer/fetched.rs`).
-//! 6. An update creates the next task held (`manager/plan/src/orchestrate/step.rs`). Its node only gets the images, and
-//!    reports the task as ready (`worker/lifecycle/src/lifecycle.rs`). The old task stops after that.
+//! 6. An update only prepares the next task (`manager/plan/src/orchestrate/step.rs`). Its node only gets the images,
+//!    and reports the task as ready (`worker/lifecycle/src/lifecycle.rs`). The old task stops after that.
 //! 7. Two nodes keep each used image that no registry has (`manager/plan/src/images/copies.rs`). Before a prune or the
 //!    clean-up (`daemon/src/image_cleaner.rs`) removes images, the node asks a manager which of them are in use.
 #![forbid(unsafe_code)]
@@ -52,7 +52,7 @@ pub mod pace;
 mod peer_calls;
 mod peers;
 mod ports;
-mod program;
+mod binary;
 pub mod registration;
 pub mod reports;
 mod router;
@@ -152,7 +152,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Whether these include secrets, and the keys of the router.
     pub keep_secrets: bool,
-    /// The program that runs when this node has taken the floating address.
+    /// The program that runs when this node has taken the floating IP.
     pub floating_hook: Option<PathBuf>,
     /// A file in the data directory. The worker reads it regularly, to find out whether the disk answers.
     pub disk_probe: PathBuf,
@@ -309,12 +309,12 @@ impl Worker {
         let mut assigned = self.0.assigned.subscribe();
         let adopted = &self.0.adopted;
         let mut reported = BTreeSet::new();
-        let program = program::path();
+        let binary = binary::path();
         let mut translator = Translator::new(self.0.description.clone(), allowed);
         loop {
             let current = Arc::clone(&assigned.borrow_and_update());
             let mut containers = translator.containers(&current);
-            program::provide(&mut containers, &program);
+            binary::provide(&mut containers, &binary);
             sockets.provide(&mut containers, &self.0.engine).await;
             self.0.engine.volumes().set_claims(volumes::claims(&current, &containers));
             self.0.engine.volumes().confirm_claims(current.is_confirmed());
@@ -522,7 +522,7 @@ impl Worker {
         }
     }
 
-    /// Stops renewing the floating address. Call it after [`Worker::shutdown`] and as late as possible, because the
+    /// Stops renewing the floating IP. Call it after [`Worker::shutdown`] and as late as possible, because the
     /// next daemon has only the lifetime of the address to take over.
     pub async fn stop_floating(&self) {
         self.0.floating.stop().await;

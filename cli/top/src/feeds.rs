@@ -21,7 +21,7 @@ use crate::logs::{LogEvent, LogOrigin};
 use crate::observed::{FetchError, Fetched, GRAPH_SPAN, Inventory, LiveUsage, NodeRole, Trends, Update};
 use skep_client::lines::LineDecoder;
 
-/// The pause after a request for states and present figures.
+/// The pause after a request for states and present metrics.
 const LIVE_PAUSE: Duration = Duration::from_secs(2);
 /// The finest step of a node's history.
 const HISTORY_PAUSE: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The earlier lines with which a log begins, for each task.
 const LOG_TAIL: u64 = 200;
-/// The most frames of a log between two looks at the keyboard.
+/// The most frames of a log between two checks of the keyboard.
 const LOG_BATCH: usize = 256;
 
 tokio::task_local! {

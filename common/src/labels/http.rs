@@ -60,7 +60,7 @@ pub struct HttpSettings {
     /// How long open requests delay the stop of a task.
     pub drain_timeout: Duration,
     /// For how long after the loss of the last task requests wait for the next one.
-    pub hold_timeout: Duration,
+    pub queue_timeout: Duration,
 }
 
 impl HttpSettings {
@@ -89,7 +89,7 @@ impl HttpSettings {
             forward_auth: HTTP_FORWARD_AUTH.read(labels),
             forward_auth_headers: HTTP_FORWARD_AUTH_HEADERS.read(labels).unwrap_or_default(),
             drain_timeout: HTTP_DRAIN_TIMEOUT.read(labels).0,
-            hold_timeout: HTTP_HOLD_TIMEOUT.read(labels).0,
+            queue_timeout: HTTP_HOLD_TIMEOUT.read(labels).0,
         })
     }
 
@@ -139,12 +139,12 @@ pub(super) fn number(text: &str) -> Option<u16> {
     text.parse().ok().filter(|_| !text.starts_with(['0', '+']))
 }
 
-/// The requests with which a node finds out whether a new task serves its routes. They look like those of visitors.
+/// The requests with which a node finds out whether a new task serves its routes. They look like those of clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpProbe {
     /// One for each port, the first port first. Not empty.
     pub requests: Vec<ProbeRequest>,
-    /// Whether visitors use HTTPS.
+    /// Whether clients use HTTPS.
     pub tls: bool,
     /// Whether the user has chosen the only request, so that no error is normal there.
     pub is_chosen: bool,

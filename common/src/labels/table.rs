@@ -72,8 +72,8 @@ table! {
     /// The load that each task should have: percent of its CPU limit, or of one CPU without a limit; or requests per
     /// second to the service's host names. Flag: `--scale-on`.
     SCALE_ON: Option<LoadGoals> = "skep.scale-on", on [Service], needs REPLICAS;
-    /// With `auto`, an update proves one new task before it starts further ones, and a start-first update stops the old
-    /// task first if no node can run both. `skep stack deploy` sets this label when it chooses start-first.
+    /// With `auto`, an update verifies one new task before it starts further ones, and a start-first update stops the
+    /// old task first if no node can run both. `skep stack deploy` sets this label when it chooses start-first.
     UPDATE: Option<UpdatePace> = "skep.update", on [Service];
     /// The managers deploy a new image of the service's tag when its registry has had it under that tag for this long.
     /// With `0s`, they do so when they find it. Not for jobs.
@@ -150,7 +150,7 @@ table! {
     SOCKET: Option<SocketRights> = "skep.socket", on [Service, ServiceContainer];
     /// The stacks to which that socket is limited. Without this label, it is for all stacks.
     SOCKET_STACKS: Option<Names> = "skep.socket.stacks", on [Service, ServiceContainer], needs SOCKET;
-    /// The containers get the node's program at `/skep`, read-only. With `skep.socket`, a job can run Skep's commands
+    /// The containers get the node's binary at `/skep`, read-only. With `skep.socket`, a job can run Skep's commands
     /// in any image.
     PROGRAM: bool = "skep.program", on [ServiceContainer], default false;
 
@@ -166,9 +166,9 @@ table! {
     IPC: Option<Namespace> = "skep.ipc", on [ServiceContainer];
     /// The size of `/dev/shm`.
     SHM_SIZE: Option<Size> = "skep.shm-size", on [ServiceContainer];
-    /// The processors on which the containers may run.
+    /// The CPUs on which the containers may run.
     CPUSET_CPUS: Option<CpuSet> = "skep.cpuset-cpus", on [ServiceContainer];
-    /// The weight of each container when processor time is scarce, as `--cpu-shares` of `docker run`.
+    /// The weight of each container when CPU time is scarce, as `--cpu-shares` of `docker run`.
     CPU_SHARES: Option<u64> = "skep.cpu-shares", on [ServiceContainer];
 
     /// On a volume: it has the same content on all nodes, so its tasks may move to other nodes. On the containers of a

@@ -9,14 +9,14 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::header;
 use parking_lot::Mutex;
 use skep_model::task::Task;
-use skep_plan::orchestrate;
 use skep_proto::id::{OwnedId, OwnedNodeId, OwnedServiceId};
 use skep_proto::v1::{self, service_spec::Mode};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::Code;
+use skep_domain::services::target;
 
-use super::facilities::Control;
+use super::backends::Control;
 use super::{ApiError, Swarm, convert, networks};
 use crate::convert::network::Networks;
 use crate::convert::task::TaskWriter;
@@ -33,7 +33,7 @@ const FIRST_PAGE_SIZE: u32 = 1000;
 /// Later pages are smaller, because a list keeps several of them in memory.
 const PAGE_SIZE: u32 = 250;
 /// The pages that all lists convert at a time, and that one list prepares for its client. More would take the
-/// processors from Raft.
+/// CPUs from Raft.
 const PAGE_THREADS: usize = 3;
 /// Enough for the JSON of a simple task.
 const TASK_BYTES: usize = 1024;
@@ -185,7 +185,7 @@ async fn up_to_date(
         let Some(task) = &view.task else { return false };
         services
             .get(task.service_id())
-            .is_some_and(|it| orchestrate::is_current(it, task, view.spec.as_deref(), ingress))
+            .is_some_and(|service| target::is_current(service, task, view.spec.as_deref(), ingress))
     };
     let mut chosen: Vec<v1::TaskView> =
         views.iter().filter(|view| selection.includes(view) && is_current(view)).cloned().collect();
@@ -226,7 +226,7 @@ fn inherit_errors(views: &mut [v1::TaskView]) {
         *latest = error.max(std::mem::take(latest));
     }
     for task in views.iter_mut().filter_map(|view| view.task.as_mut()) {
-        let waits = task.in_service() && !task.is_held() && task.observed() < v1::TaskState::Running;
+        let waits = task.in_service() && !task.is_prepared() && task.observed() < v1::TaskState::Running;
         let error = errors.get(&slot(task)).filter(|_| waits && task.status().error.is_empty());
         if let (Some((_, error)), Some(status)) = (error, &mut task.status) {
             status.error.clone_from(error);
@@ -279,7 +279,7 @@ async fn services(
     let mut ids = BTreeSet::new();
     for reference in filters.get("service") {
         if let Some(permit) = swarm.caller.permit().filter(|_| !skep_proto::id::is_id(reference)) {
-            permit.resolve(v1::ObjectKind::Service, reference, skep_plan::access::Right::View)?;
+            permit.resolve(v1::ObjectKind::Service, reference, skep_admission::access::Right::View)?;
         }
         let found = control.get_service(swarm.call(v1::GetRequest { reference: reference.clone() })).await;
         match found {

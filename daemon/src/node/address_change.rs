@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use skep_common::timer;
 
 use super::Node;
-use super::standing::Standing;
+use super::membership_state::MembershipState;
 use crate::addresses;
 use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::member::{ManagerStart, Member};
@@ -48,7 +48,7 @@ impl Node {
     }
 
     async fn restart_member(&self, member: &Member) {
-        self.set_standing(Standing::Outside);
+        self.set_membership_state(MembershipState::Outside);
         member.shutdown_without_grace().await;
         let identity = member.identity();
         identity.set_detour(None);

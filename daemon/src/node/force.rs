@@ -9,14 +9,14 @@ use std::time::Duration;
 use anyhow::Result;
 use skep_proto::id::OwnedNodeId;
 
-use super::standing::Standing;
+use super::membership_state::MembershipState;
 use super::{Node, internal};
 use crate::addresses;
 use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::identity::{Clock, Holder, Identity};
 use crate::member::{self, ManagerStart, Member};
 use skep_api::ApiError;
-use skep_api::facilities::Init;
+use skep_api::backends::Init;
 
 /// A manager that has lost its leader notices it within this time.
 const LEADER_LOSS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,7 +47,7 @@ impl Node {
         let membership = old.for_new_cluster(addresses, swarm_record::new_raft_id());
         if let Some(member) = member {
             // Stopped before `swarm.json` is written: the member writes this file too.
-            self.set_standing(Standing::Outside);
+            self.set_membership_state(MembershipState::Outside);
             member.shutdown().await;
         }
         let started = match swarm_record::save(&self.config.data_dir, &membership) {
@@ -59,7 +59,7 @@ impl Node {
                 "the new cluster could not be created: {error:#}; run `swarm init --force-new-cluster` again, or restart the \
                  daemon"
             );
-            self.set_standing(Standing::Failed(message));
+            self.set_membership_state(MembershipState::Failed(message));
         }
         started.map(|()| node_id).map_err(internal)
     }

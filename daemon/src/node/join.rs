@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use skep_api::ApiError;
-use skep_api::facilities::{Join, SwarmFacts, SwarmState};
+use skep_api::backends::{Join, SwarmFacts, SwarmState};
 use skep_common::record;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Availability, Role};
 use tokio_util::sync::CancellationToken;
 
-use super::standing::{PendingJoin, Standing};
+use super::membership_state::{PendingJoin, MembershipState};
 use super::{Node, internal};
 use crate::addresses::{self, Addresses};
 use crate::data_dir::swarm_record;
@@ -65,7 +65,7 @@ impl Node {
             JoinParameters { token: request.token, availability: request.availability.into(), addresses, remotes };
         self.store_join(&plan).map_err(|error| internal(anyhow::Error::from(error)))?;
         let cancel = CancellationToken::new();
-        self.set_standing(Standing::Joining(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
+        self.set_membership_state(MembershipState::Joining(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
         let started = Instant::now();
         loop {
             match self.try_join(&plan, &cancel).await {
@@ -111,7 +111,7 @@ impl Node {
         };
         tracing::info!(managers = plan.remotes.join(", "), "this node still waits for a manager to join its swarm");
         let cancel = CancellationToken::new();
-        self.set_standing(Standing::Joining(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
+        self.set_membership_state(MembershipState::Joining(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
         self.changes.running.spawn(Arc::clone(self).join_later(plan, cancel));
     }
 
@@ -131,7 +131,7 @@ impl Node {
 
     /// The join has succeeded or failed.
     fn end_join(&self) {
-        self.standing.write().take_join();
+        self.membership_state.write().take_join();
         self.forget_join();
     }
 
@@ -149,7 +149,7 @@ impl Node {
             }
             match joined {
                 Err(JoinFailure::NoManager(error) | JoinFailure::Refused(error)) => {
-                    tracing::debug!(error, "no manager answers yet");
+                    tracing::debug!(error, "no manager is reachable yet");
                     self.note_error(error);
                     continue;
                 }
@@ -160,7 +160,7 @@ impl Node {
                 Err(JoinFailure::Final(error)) => {
                     let message = error.to_string();
                     tracing::error!(error = message, "this node could not join the swarm");
-                    self.set_standing(Standing::Failed(message));
+                    self.set_membership_state(MembershipState::Failed(message));
                 }
                 Ok(()) => tracing::info!("this node has joined the swarm"),
             }
@@ -178,7 +178,7 @@ impl Node {
         let stopped = || JoinFailure::Final(ApiError::unavailable("the join was given up"));
         let identity = identity.ok_or_else(stopped)??;
         // From now on, `swarm leave` waits until the node has joined.
-        self.standing.write().take_join().ok_or_else(stopped)?;
+        self.membership_state.write().take_join().ok_or_else(stopped)?;
         let listener = (identity.subject.role == Role::Manager).then_some(listener);
         let membership = self.new_membership(plan.addresses.clone(), swarm_record::new_raft_id(), plan.remotes.clone());
         let node_id = identity.subject.node_id.clone();
@@ -228,7 +228,7 @@ impl Node {
     }
 
     fn note_error(&self, error: String) {
-        if let Standing::Joining(pending) = &mut *self.standing.write() {
+        if let MembershipState::Joining(pending) = &mut *self.membership_state.write() {
             pending.facts.error = error;
         }
     }
@@ -244,7 +244,7 @@ impl Node {
 
     /// Stops a join that has found no manager, until [`Node::resume_join`]. Returns whether there was one.
     pub(super) fn pause_join(&self) -> bool {
-        let pending = self.standing.write().take_join();
+        let pending = self.membership_state.write().take_join();
         pending.inspect(|pending| pending.cancel.cancel()).is_some()
     }
 }

@@ -1,6 +1,6 @@
 //! One node: the image store, the engine, and the node's swarm, if it is in one.
 //!
-//! Decides when a node may create, join or leave a swarm, and runs one such change at a time. The facilities of the
+//! Decides when a node may create, join or leave a swarm, and runs one such change at a time. The backends of the
 //! Engine API call it.
 
 mod address_change;
@@ -10,7 +10,7 @@ mod disk;
 mod force;
 mod former_tasks;
 mod join;
-mod standing;
+mod membership_state;
 mod unlock;
 
 use std::path::PathBuf;
@@ -34,7 +34,7 @@ use skep_worker::netdrv;
 use tokio::sync::{Mutex, watch};
 use tokio_util::task::TaskTracker;
 
-use self::standing::Standing;
+use self::membership_state::MembershipState;
 use crate::addresses::{self, Addresses};
 use crate::config::Config;
 use crate::data_dir::ENGINE_ID;
@@ -47,7 +47,7 @@ use crate::identity::{Clock, Holder, Identity};
 use crate::member::{Dependencies, ManagerStart, Member, Removal};
 use crate::servers::engine::EngineServer;
 use skep_api::ApiError;
-use skep_api::facilities::{GatewayFacts, SwarmFacts, SwarmState};
+use skep_api::backends::{GatewayFacts, SwarmFacts, SwarmState};
 
 pub(crate) struct Node {
     config: Arc<Config>,
@@ -59,7 +59,7 @@ pub(crate) struct Node {
     traffic: skep_router::TrafficTotals,
     engine_id: String,
     started_ns: i64,
-    standing: RwLock<Standing>,
+    membership_state: RwLock<MembershipState>,
     /// Set when the swarm has removed this node.
     removed: watch::Sender<Option<Removal>>,
     /// Changes when this node may have become a manager.
@@ -83,7 +83,7 @@ pub(crate) fn runtime_config(config: &Config) -> Result<skep_runtime::Config> {
     Ok(skep_runtime::Config {
         run_dir: config.run_dir.join("c"),
         state_dir: config.data_dir.join("containers"),
-        shim_exe: std::env::current_exe().context("the path of the skep program can't be read")?,
+        shim_exe: std::env::current_exe().context("the path of the skep binary can't be read")?,
         cgroup_parent: config.containers.cgroup_parent.clone(),
         reserve: config.containers.reserve,
         device_descriptions: skep_runtime::DEVICE_DESCRIPTIONS.map(PathBuf::from).to_vec(),
@@ -140,7 +140,7 @@ impl Node {
             traffic: skep_router::TrafficTotals::default(),
             engine_id,
             started_ns: unix_ns(SystemTime::now()),
-            standing: RwLock::default(),
+            membership_state: RwLock::default(),
             removed: watch::Sender::new(None),
             started: watch::Sender::default(),
             failed_backups: watch::Sender::default(),
@@ -189,7 +189,7 @@ impl Node {
             skep_common::error_chain(error.as_ref())
         );
         tracing::error!(error = message, "this node can't take part in its swarm");
-        self.set_standing(Standing::Failed(message));
+        self.set_membership_state(MembershipState::Failed(message));
     }
 
     /// Keeps the swarm's networks as the last daemon had them, so that containers can start while the member can't.
@@ -214,11 +214,11 @@ impl Node {
             return self.forget().context("the state of an incomplete swarm can't be removed");
         }
         if key.is_none() && seal::is_locked(&self.config.data_dir) {
-            self.set_standing(Standing::Locked);
+            self.set_membership_state(MembershipState::Locked);
             tracing::warn!("this manager is locked; unlock it with \"docker swarm unlock\"");
             return Ok(());
         }
-        self.set_standing(Standing::Outside);
+        self.set_membership_state(MembershipState::Outside);
         let key = key.or_else(|| seal::open_key(&self.config.data_dir));
         let seal = Seal::new(key);
         let identity = Identity::load_sealed(&self.identity_dir(), &Clock::default(), &seal)?;
@@ -257,7 +257,7 @@ impl Node {
             disk_probe: self.config.data_dir.join(ENGINE_ID),
         };
         let member = Member::start(dependencies, identity, membership, listener, manager_start).await?;
-        self.set_standing(Standing::Member(member));
+        self.set_membership_state(MembershipState::Member(member));
         Ok(())
     }
 
@@ -313,7 +313,7 @@ impl Node {
         }
         let _guard = self.changes.exclusive.lock().await;
         let member = self.member();
-        let is_stopped = matches!(*self.standing.read(), Standing::Locked | Standing::Failed(_));
+        let is_stopped = matches!(*self.membership_state.read(), MembershipState::Locked | MembershipState::Failed(_));
         let Some(member) = member else {
             // A node without a Raft log has no state that could be lost.
             if is_stopped && (force || !self.config.data_dir.join("raft").exists()) {
@@ -342,11 +342,11 @@ impl Node {
             return Err(ApiError::unavailable(leave_warning(manager.other_managers().len())));
         }
         let left = member.leave().await;
-        self.set_standing(Standing::Outside);
+        self.set_membership_state(MembershipState::Outside);
         self.former_tasks.finish(member).await;
         if let Err(error) = &left {
             let message = format!("leaving the swarm was not completed: {}", skep_common::error_chain(error.as_ref()));
-            self.set_standing(Standing::Failed(message));
+            self.set_membership_state(MembershipState::Failed(message));
         }
         left.map_err(internal)
     }
@@ -368,14 +368,14 @@ impl Node {
         let message = removal.to_string();
         tracing::error!(node.id = %removal.node_id, error = message, "the tasks of this node are stopped");
         // Before the tasks have stopped, so that `info` shows the error at once.
-        self.set_standing(Standing::Failed(message));
+        self.set_membership_state(MembershipState::Failed(message));
         member.stop_after_removal().await;
         self.former_tasks.finish(member).await;
     }
 
     fn forget_failed_swarm(&self) -> Result<(), ApiError> {
         self.forget().map_err(internal)?;
-        self.set_standing(Standing::Outside);
+        self.set_membership_state(MembershipState::Outside);
         Ok(())
     }
 
@@ -392,7 +392,7 @@ impl Node {
     }
 
     fn require_no_swarm(&self) -> Result<(), ApiError> {
-        if !matches!(*self.standing.read(), Standing::Outside) {
+        if !matches!(*self.membership_state.read(), MembershipState::Outside) {
             return Err(ApiError::unavailable(
                 "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another \
                  one.",
@@ -401,7 +401,7 @@ impl Node {
         Ok(())
     }
 
-    fn addresses(&self, given: &skep_api::facilities::Addresses) -> Result<Addresses, ApiError> {
+    fn addresses(&self, given: &skep_api::backends::Addresses) -> Result<Addresses, ApiError> {
         let or = |given: &str, default: &str| if given.is_empty() { default.to_owned() } else { given.to_owned() };
         let interfaces = addresses::interfaces().map_err(internal)?;
         addresses::choose(
@@ -417,7 +417,7 @@ impl Node {
         self.config.data_dir.join("identity")
     }
 
-    // ---- state for the facilities -------------------------------------------------------------------------------
+    // ---- state for the backends -------------------------------------------------------------------------------
 
     pub(crate) fn config(&self) -> &Config {
         &self.config
@@ -457,12 +457,12 @@ impl Node {
     }
 
     pub(crate) fn member(&self) -> Option<Arc<Member>> {
-        self.standing.read().member()
+        self.membership_state.read().member()
     }
 
-    fn set_standing(&self, standing: Standing) {
+    fn set_membership_state(&self, membership_state: MembershipState) {
         // The former member is dropped after the lock is released.
-        let _former = std::mem::replace(&mut *self.standing.write(), standing);
+        let _former = std::mem::replace(&mut *self.membership_state.write(), membership_state);
         self.started.send_replace(());
     }
 
@@ -495,14 +495,14 @@ impl Node {
 
     /// The state of the swarm for `info`.
     pub(crate) fn swarm_facts(&self) -> SwarmFacts {
-        let member = match &*self.standing.read() {
-            Standing::Outside => return disk::pending_swarm(&self.config.data_dir),
-            Standing::Joining(join) => return join.facts.clone(),
-            Standing::Locked => return SwarmFacts { state: SwarmState::Locked, ..SwarmFacts::default() },
-            Standing::Failed(error) => {
+        let member = match &*self.membership_state.read() {
+            MembershipState::Outside => return disk::pending_swarm(&self.config.data_dir),
+            MembershipState::Joining(join) => return join.facts.clone(),
+            MembershipState::Locked => return SwarmFacts { state: SwarmState::Locked, ..SwarmFacts::default() },
+            MembershipState::Failed(error) => {
                 return SwarmFacts { state: SwarmState::Error, error: error.clone(), ..SwarmFacts::default() };
             }
-            Standing::Member(member) => Arc::clone(member),
+            MembershipState::Member(member) => Arc::clone(member),
         };
         let membership = member.membership();
         let manager = member.manager();
@@ -537,7 +537,7 @@ impl Node {
         let _guard = self.changes.exclusive.lock().await;
         self.former_tasks.release().await;
         if let Some(member) = self.member() {
-            self.set_standing(Standing::Outside);
+            self.set_membership_state(MembershipState::Outside);
             member.shutdown().await;
         }
         self.engine.shutdown().await;

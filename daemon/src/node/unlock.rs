@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 
-use super::standing::Standing;
+use super::membership_state::MembershipState;
 use super::{Node, internal};
 use crate::data_dir::seal;
 use skep_api::ApiError;
@@ -24,8 +24,8 @@ impl Node {
         // Boxed with a type: otherwise the compiler exceeds its recursion limit.
         let resumed: BoxFuture<'_, ()> = Box::pin(self.resume_with(Some(key)));
         resumed.await;
-        match &*self.standing.read() {
-            Standing::Failed(error) => Err(ApiError::internal(error.clone())),
+        match &*self.membership_state.read() {
+            MembershipState::Failed(error) => Err(ApiError::internal(error.clone())),
             _ => Ok(()),
         }
     }
@@ -39,6 +39,6 @@ impl Node {
     }
 
     pub(super) fn is_locked(&self) -> bool {
-        matches!(*self.standing.read(), Standing::Locked)
+        matches!(*self.membership_state.read(), MembershipState::Locked)
     }
 }

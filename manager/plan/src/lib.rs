@@ -9,58 +9,40 @@
 //! messages of nodes.
 #![forbid(unsafe_code)]
 
-pub mod access;
-mod allocate;
 pub mod assignment;
-pub mod autoscaling;
 pub mod cluster;
-pub mod conditions;
-mod constraint;
-pub mod defaults;
-pub mod facts;
 pub mod images;
-pub mod interrupt;
-pub mod membership;
 pub mod moves;
-pub mod nodes;
-pub mod notifications;
-pub mod one_off;
 pub mod orchestrate;
 pub mod progress;
-pub mod proof;
 pub mod rebalance;
 pub mod reports;
 mod retire;
-pub mod rollout;
-mod round;
-pub mod routing;
 mod schedule;
-pub mod stack;
 mod standby;
-pub mod swarm_backups;
-pub mod tags;
-pub mod untrusted;
-pub mod validate;
 pub mod versions;
-pub mod volumes;
-
-pub use round::draft::{Plan, Reason};
-pub use round::inputs::{Heartbeat, Inputs, LeaderTime};
+mod slot_spec;
 
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, Service};
 use skep_state::State;
+use skep_domain::round::draft::{Plan, self};
+use skep_domain::round::inputs::Inputs;
+use skep_admission::access::audit;
+use skep_domain::round::dirty;
+use skep_domain::routing::floating;
+use skep_domain::{allocate, nodes, verification, volumes};
 
 use retire::{deregistration, reap};
-use round::{dirty, draft};
 
 /// Plans the next round. The cost of a round depends on the changes since the last one.
 ///
 /// The planner tracks these changes only to save time: a new planner comes to the same decisions.
 ///
 /// ```
-/// use skep_plan::{Inputs, Planner};
+/// use skep_domain::round::inputs::Inputs;
+/// use skep_plan::Planner;
 /// use skep_proto::time::UnixTime;
 /// use skep_state::State;
 ///
@@ -99,7 +81,7 @@ impl Planner {
         draft.inputs = inputs.clone();
         let mut pools = allocate::Pools::default();
         nodes::run(&mut draft, &mut self.nodes, inputs);
-        proof::run(&mut draft);
+        verification::run(&mut draft);
         moves::run(&mut draft);
         volumes::run(&mut draft, &mut self.volumes);
         standby::run(&mut draft, ids);
@@ -115,11 +97,11 @@ impl Planner {
         reap::run(&mut draft, &mut self.task_history);
         versions::reap(&mut draft, &mut self.versions);
         cluster::rotation::run(&mut draft, &mut self.outdated_certificate);
-        routing::floating::run(&mut draft);
+        floating::run(&mut draft);
         cluster::wire_version::run(&mut draft);
         self.forget_new_tasks(&draft);
         let mut plan = draft.finish();
-        plan.actions.extend(access::audit::trim(state));
+        plan.actions.extend(audit::trim(state));
         plan
     }
 

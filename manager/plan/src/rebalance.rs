@@ -14,15 +14,15 @@ use skep_proto::id::TaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Node, Relocation, Service, ServiceRelocations, Task, TaskState, service_spec::Mode};
 use skep_state::State;
+use skep_domain::round::dirty::{DirtyObjects, affects_tasks};
+use skep_domain::services::target::is_current;
+use skep_domain::services::slots::is_live;
+use skep_domain::round::draft::{Draft, PROVISIONAL};
+use skep_domain::round::timers::ServiceTimers;
+use skep_domain::rollout::Rollout;
+use skep_domain::{defaults, verification};
 
-use crate::defaults;
-use crate::orchestrate::slots::is_live;
-use crate::orchestrate::target::is_current;
-use crate::rollout::Rollout;
-use crate::round::dirty::{DirtyObjects, affects_tasks};
-use crate::round::draft::{Draft, PROVISIONAL};
-use crate::round::timers::ServiceTimers;
-use crate::{proof, schedule};
+use crate::schedule;
 
 /// Without a request, tasks relocate only after this time without new tasks of the service and without changes of
 /// nodes. A node that comes and goes then gets no tasks.
@@ -120,7 +120,7 @@ fn relocatable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a 
     if task.container().stays_on_node() {
         return Err(Obstacle::Volumes);
     }
-    if task.container().exclusive_mounts().next().is_some() || crate::volumes::reads_node_files(service.spec()) {
+    if task.container().exclusive_mounts().next().is_some() || skep_domain::volumes::reads_node_files(service.spec()) {
         return Err(Obstacle::Directories);
     }
     match Rollout::of(service) {
@@ -136,7 +136,7 @@ fn relocatable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a 
     let ingress = state.ingress().map(|network| network.id());
     let is_steady = |task: &&Arc<Task>| {
         let spec = state.spec_of(task);
-        proof::serves(task) && is_current(service, task, spec.as_deref(), ingress)
+        verification::serves(task) && is_current(service, task, spec.as_deref(), ingress)
     };
     if tasks.len() as u64 != replicas || !tasks.iter().all(is_steady) {
         return Err(Obstacle::NotConverged);

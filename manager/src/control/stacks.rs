@@ -4,10 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use skep_plan::conditions;
-use skep_plan::routing::report;
-use skep_plan::stack::source::{self, NewValues};
-use skep_plan::stack::{self, Prepared};
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{
     DeployDecision, DeployStackRequest, DeployStackResponse, GetRequest, HealthRequest, ListStacksRequest,
@@ -16,6 +12,10 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 use tonic::{Code, Status};
+use skep_stacks::stack::source::{NewValues, self};
+use skep_stacks::stack::{Prepared, self};
+use skep_domain::routing::report;
+use skep_health::conditions;
 
 use super::{CALL_DEADLINE, Call, Control, MAX_ATTEMPTS, errors, health};
 use crate::store;
@@ -99,7 +99,7 @@ pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) 
     control.change_current(call, plan).await
 }
 
-/// The settings and secrets for a look at the repository of a stack.
+/// The settings and secrets for a poll of the repository of a stack.
 pub(super) async fn source_access(control: &Control, request: SourceAccessRequest) -> Result<SourceAccess, Status> {
     source::access(&control.current().await?.state, request).map_err(errors::stack)
 }
@@ -114,7 +114,7 @@ pub(super) async fn change_source(
         return Err(Status::permission_denied("only an administrator can change the repository of a stack"));
     }
     let webhook_secret = &hex::encode(rand::random::<[u8; 24]>());
-    let new = NewValues { follower_id: ServiceId::new(&call.id), webhook_secret };
+    let new = NewValues { git_sync_id: ServiceId::new(&call.id), webhook_secret };
     let plan = |state: &State| source::change(state, &request, &call.author, new, super::now()).map_err(errors::stack);
     control.change_current(call, plan).await
 }

@@ -1,17 +1,18 @@
-//! The leader's loop for services that follow their tags. [`skep_plan::tags`] decides. The daemon runs the loop,
+//! The leader's loop for services that follow their tags. [`skep_stacks::tags`] decides. The daemon runs the loop,
 //! because a manager does not know registries.
 
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use skep_plan::access::Permit;
-use skep_plan::rollout::MANAGERS;
-use skep_plan::stack::Prepared;
-use skep_plan::tags::{self, LookFailure, TagLooks, TagQuery};
 use skep_proto::time::UnixTime;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
+use skep_domain::tags::{PollFailure, TagQuery};
+use skep_admission::access::Permit;
+use skep_stacks::stack::Prepared;
+use skep_domain::rollout::MANAGERS;
+use skep_stacks::tags::{TagPolls, self};
 
 use super::{CONFIRM_RETRY_DELAY, PROPOSE_DEADLINE};
 use crate::control::{Control, now};
@@ -19,15 +20,15 @@ use crate::{Manager, store};
 
 /// Changes within this time are looked at together.
 const DEBOUNCE: Duration = Duration::from_secs(1);
-/// The longest sleep before a look, because the clock may be set.
+/// The longest sleep before a poll, because the clock may be set.
 const MAX_SLEEP: Duration = Duration::from_secs(60);
-/// The time for one look, with its connections and its login.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(45);
+/// The time for one poll, with its connections and its login.
+const POLL_TIMEOUT: Duration = Duration::from_secs(45);
 /// The attempts to store an answer while the planner changes the same services.
 const MAX_ATTEMPTS: usize = 10;
 
 /// Asks a registry for the digest of a tag, within the limits of a token if there are any.
-type AskRegistry = dyn Fn(TagQuery, Option<Permit>) -> BoxFuture<'static, Result<String, LookFailure>> + Send + Sync;
+type AskRegistry = dyn Fn(TagQuery, Option<Permit>) -> BoxFuture<'static, Result<String, PollFailure>> + Send + Sync;
 
 impl Manager {
     /// Follows the tags of services whenever this manager leads, and returns when it stops. `ask` gets the digest of a
@@ -36,12 +37,12 @@ impl Manager {
         let (control, mut leadership) = (self.control(), self.raft.leadership());
         loop {
             tokio::select! {
-                led = leadership.wait_for(|it| it.is_self) => if led.is_err() { return },
+                led = leadership.wait_for(|leadership| leadership.is_self) => if led.is_err() { return },
                 () = control.stop.cancelled() => return,
             }
             tokio::select! {
                 () = Box::pin(lead(control, ask)) => {}
-                _ = leadership.wait_for(|it| !it.is_self) => {}
+                _ = leadership.wait_for(|leadership| !leadership.is_self) => {}
                 () = control.stop.cancelled() => return,
             }
         }
@@ -53,13 +54,13 @@ async fn lead(control: &Control, ask: &AskRegistry) {
     while control.raft.read_barrier(PROPOSE_DEADLINE).await.is_err() {
         sleep(CONFIRM_RETRY_DELAY).await;
     }
-    let (mut looks, mut changes) = (TagLooks::default(), control.store.changed());
+    let (mut polls, mut changes) = (TagPolls::default(), control.store.changed());
     let (mut asking, mut deploying) = (FuturesUnordered::new(), FuturesUnordered::new());
     loop {
         changes.borrow_and_update();
-        let (begun, next) = looks.begin(&control.store.view().state, time(control));
+        let (begun, next) = polls.begin(&control.store.view().state, time(control));
         for query in begun {
-            asking.push(Box::pin(look(control, ask, query)));
+            asking.push(Box::pin(poll(control, ask, query)));
         }
         let pause = next.map_or(MAX_SLEEP, |at| at.since(time(control)).min(MAX_SLEEP));
         let changed = async {
@@ -68,10 +69,10 @@ async fn lead(control: &Control, ask: &AskRegistry) {
         };
         tokio::select! {
             Some((query, digest)) = asking.next() => {
-                looks.release_registry(&query);
+                polls.release_registry(&query);
                 deploying.push(Box::pin(deploy_due(control, query, digest)));
             }
-            Some(query) = deploying.next() => looks.end(query, time(control)),
+            Some(query) = deploying.next() => polls.end(query, time(control)),
             _ = changed => {}
             () = sleep(pause), if next.is_some() => {}
         }
@@ -79,10 +80,10 @@ async fn lead(control: &Control, ask: &AskRegistry) {
 }
 
 /// Asks about a tag, and stores the answer. Returns the digest, if both succeed.
-async fn look(control: &Control, ask: &AskRegistry, query: TagQuery) -> (TagQuery, Option<String>) {
+async fn poll(control: &Control, ask: &AskRegistry, query: TagQuery) -> (TagQuery, Option<String>) {
     let permit = query.rights().map(|rights| Permit::new(&control.store.view().state, &rights));
-    let answer = timeout(LOOK_TIMEOUT, ask(query.clone(), permit)).await;
-    let answer = answer.unwrap_or_else(|_| Err(LookFailure::because("its registry does not answer in time")));
+    let answer = timeout(POLL_TIMEOUT, ask(query.clone(), permit)).await;
+    let answer = answer.unwrap_or_else(|_| Err(PollFailure::because("its registry does not answer in time")));
     if let Err(error) = record(control, &query, &answer).await {
         tracing::warn!(image = query.image, %error, "the answer of a registry about a tag was not stored");
         return (query, None);
@@ -90,7 +91,7 @@ async fn look(control: &Control, ask: &AskRegistry, query: TagQuery) -> (TagQuer
     (query, answer.ok())
 }
 
-async fn record(control: &Control, query: &TagQuery, answer: &Result<String, LookFailure>) -> Result<(), store::Error> {
+async fn record(control: &Control, query: &TagQuery, answer: &Result<String, PollFailure>) -> Result<(), store::Error> {
     for _ in 0..MAX_ATTEMPTS {
         let actions = tags::record(&control.store.view().state, query, answer, time(control));
         if store::propose_plan(&control.raft, now(), actions, PROPOSE_DEADLINE).await?.is_empty() {
@@ -100,7 +101,7 @@ async fn record(control: &Control, query: &TagQuery, answer: &Result<String, Loo
     Ok(())
 }
 
-/// Deploys a digest where it is due, within the budget of the query's token. The next look repeats what fails.
+/// Deploys a digest where it is due, within the budget of the query's token. The next poll repeats what fails.
 async fn deploy_due(control: &Control, query: TagQuery, digest: Option<String>) -> TagQuery {
     let Some(digest) = digest else { return query };
     let (stacks, rights) = (tags::due(&control.store.view().state, &query, &digest, time(control)), query.rights());

@@ -1,4 +1,4 @@
-//! The leader's loops for notifications. [`skep_plan::notifications`] decides what targets get; this module stores and
+//! The leader's loops for notifications. [`skep_health::notifications`] decides what targets get; this module stores and
 //! sends it.
 //!
 //! A message leaves the outbox after its target has accepted it. If the leader fails in between, the next one sends it
@@ -13,18 +13,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
-use skep_plan::notifications::Notifier;
-use skep_plan::notifications::outbox::{self, DeliveryFailure};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Condition, HealthReport, HealthRequest, Notification, NotificationTarget};
 use tokio::sync::Notify;
 use tokio::time::sleep;
+use skep_health::outbox::{DeliveryFailure, self};
+use skep_health::notifications::Notifier;
 
 use crate::control::{Control, health};
 use crate::store;
 pub(crate) use transport::address;
 
-/// The time between two looks at the conditions. Each examines all services.
+/// The time between two checks of the conditions. Each examines all services.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Deadline for one proposal.
 const DEADLINE: Duration = Duration::from_secs(20);

@@ -154,7 +154,7 @@ impl Baseline {
         let mut state = state.clone();
         (state.tasks, state.index.by_node) = (Table::default(), Groups::default());
         (state.index.workload.unallocated, state.index.workload.placed) = (Groups::default(), Groups::default());
-        state.index.workload.unproven = Groups::default();
+        state.index.workload.unverified = Groups::default();
         state.index.containers = ContainerIndex::default();
         Self(state)
     }

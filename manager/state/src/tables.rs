@@ -374,26 +374,16 @@ impl State {
         self.task(task.replaces.as_ref()?.task_id()).filter(|old| old.occupies_node())
     }
 
-    /// The predecessor whose room and addresses a held task may take, because that one can end before it starts.
+    /// The predecessor whose room and addresses a prepared task may take, because that one can end before it starts.
     pub fn yielding_predecessor(&self, task: &Task) -> Option<Arc<Task>> {
-        let may_stop_first = task.is_held() && task.replaces().order() != skep_proto::v1::ReplacementOrder::StartFirst;
-        (may_stop_first && self.has_successors()).then(|| self.predecessor_of(task)).flatten()
+        let may_stop_first = task.is_prepared() && task.replaces().order() != skep_proto::v1::ReplacementOrder::StartFirst;
+        may_stop_first.then(|| self.predecessor_of(task)).flatten()
     }
 
-    /// For each service, the tasks that run and await their proof, in the order in which they became ready. Those that
+    /// For each service, the tasks that run and await verification, in the order in which they became ready. Those that
     /// have not are first.
-    pub fn unproven_tasks(&self) -> impl Iterator<Item = (&ServiceId, impl Iterator<Item = &Arc<Task>>)> {
-        self.index.workload.unproven.iter().map(|(id, tasks)| (&**id, tasks.values()))
-    }
-
-    /// Whether all managers know the fields of [`skep_proto::formats::SUCCESSORS`].
-    pub fn has_successors(&self) -> bool {
-        self.knows(skep_proto::formats::SUCCESSORS)
-    }
-
-    /// Whether all managers know the fields of this wire version.
-    pub fn knows(&self, wire_version: u32) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.wire_version >= wire_version)
+    pub fn unverified_tasks(&self) -> impl Iterator<Item = (&ServiceId, impl Iterator<Item = &Arc<Task>>)> {
+        self.index.workload.unverified.iter().map(|(id, tasks)| (&**id, tasks.values()))
     }
 
     /// A network by id.

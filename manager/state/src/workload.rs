@@ -20,8 +20,8 @@ pub struct Usage {
     pub reserved: Resources,
     /// The number of tasks with each host port.
     pub host_ports: BTreeMap<PublishedPort, u32>,
-    /// The held tasks. Each may share its room with its predecessor.
-    pub held: BTreeSet<OwnedTaskId>,
+    /// The prepared tasks. Each may share its room with its predecessor.
+    pub prepared: BTreeSet<OwnedTaskId>,
 }
 
 /// The numbers of tasks of a service.
@@ -83,8 +83,8 @@ pub(crate) struct Workload {
     pub(crate) unbound: OrdMap<OwnedNetworkId, u32>,
     /// Tasks that have to stop when the balancers have removed them.
     pub(crate) deregistering: OrdMap<OwnedTaskId, Arc<Task>>,
-    /// Ready tasks without a proof, by the time from which they serve.
-    pub(crate) unproven: Groups<OwnedServiceId, (i64, OwnedTaskId), Arc<Task>>,
+    /// Ready tasks that are not verified, by the time from which they serve.
+    pub(crate) unverified: Groups<OwnedServiceId, (i64, OwnedTaskId), Arc<Task>>,
     /// The number of tasks that a node has on a network.
     pub(crate) hosts: Groups<OwnedNetworkId, OwnedNodeId, u32>,
     pub(crate) totals: OrdMap<OwnedServiceId, TaskTotals>,
@@ -127,7 +127,7 @@ enum Need {
     Addresses,
     Node,
     Balancers,
-    Proof,
+    Verification,
 }
 
 fn need(task: &Task) -> Option<Need> {
@@ -135,18 +135,18 @@ fn need(task: &Task) -> Option<Need> {
         _ if !task.in_service() => (task.desired_state() <= TaskState::Running).then_some(Need::Balancers),
         TaskState::New => Some(Need::Addresses),
         TaskState::Pending => Some(Need::Node),
-        _ if task.proven || task.job => None,
-        _ if task.is_ready() => (task.serving_ns != 0).then_some(Need::Proof),
+        _ if task.verified || task.job => None,
+        _ if task.is_ready() => (task.serving_ns != 0).then_some(Need::Verification),
         // A kill for memory counts against it, also if that keeps it from becoming ready.
-        TaskState::Running if task.on_trial || task.replaces().must_be_flawless => Some(Need::Proof),
+        TaskState::Running if task.is_canary || task.replaces().must_pass_checks => Some(Need::Verification),
         _ => None,
     }
 }
 
 /// Whether two versions of a task use the same resources of the same node.
 fn occupy_the_same(old: &Task, new: &Task) -> bool {
-    (old.occupies_node(), old.in_service(), old.is_held(), &old.host_ports, &old.networks)
-        == (new.occupies_node(), new.in_service(), new.is_held(), &new.host_ports, &new.networks)
+    (old.occupies_node(), old.in_service(), old.is_prepared(), &old.host_ports, &old.networks)
+        == (new.occupies_node(), new.in_service(), new.is_prepared(), &new.host_ports, &new.networks)
 }
 
 pub(crate) fn serves(task: &Task) -> bool {
@@ -206,7 +206,7 @@ impl Workload {
                 self.pending.insert(service(), id.clone(), Arc::clone(task));
                 networks_if_unbound(task).for_each(|network| count_up(&mut self.unbound, &network));
             }
-            Some(Need::Proof) => self.unproven.insert(service(), (task.serving_ns, id.clone()), Arc::clone(task)),
+            Some(Need::Verification) => self.unverified.insert(service(), (task.serving_ns, id.clone()), Arc::clone(task)),
             Some(Need::Balancers) => drop(self.deregistering.insert(id.clone(), Arc::clone(task))),
             None => {}
         }
@@ -223,7 +223,7 @@ impl Workload {
                 self.pending.remove(service(), id);
                 networks_if_unbound(task).for_each(|network| count_down(&mut self.unbound, &network));
             }
-            Some(Need::Proof) => self.unproven.remove(service(), &(task.serving_ns, id.clone())),
+            Some(Need::Verification) => self.unverified.remove(service(), &(task.serving_ns, id.clone())),
             Some(Need::Balancers) => drop(self.deregistering.remove(id)),
             None => {}
         }
@@ -247,7 +247,7 @@ impl Workload {
             None => self.nodes.entry(node).or_default(),
         };
         usage.tasks += 1;
-        usage.held.extend(task.is_held().then(|| task.id().to_owned()));
+        usage.prepared.extend(task.is_prepared().then(|| task.id().to_owned()));
         // Wrapping addition, so that a removal restores the exact value.
         usage.reserved.nano_cpus = usage.reserved.nano_cpus.wrapping_add(reserved.nano_cpus.max(0));
         usage.reserved.memory_bytes = usage.reserved.memory_bytes.wrapping_add(reserved.memory_bytes.max(0));
@@ -306,7 +306,7 @@ impl TaskTotals {
 impl Usage {
     fn take_out(&mut self, task: &Task, reserved: Resources) {
         self.tasks -= 1;
-        self.held.remove(task.id());
+        self.prepared.remove(task.id());
         self.reserved.nano_cpus = self.reserved.nano_cpus.wrapping_sub(reserved.nano_cpus.max(0));
         self.reserved.memory_bytes = self.reserved.memory_bytes.wrapping_sub(reserved.memory_bytes.max(0));
         for port in host_ports(task) {

@@ -71,7 +71,7 @@ pub(super) async fn forward(
     let visit = Visit::new(subscriber(client), question.method(), question.uri());
     let (balancer, choice) = (&routing.balancers[index], Choice { thread, preferred: None, is_safe: true, visit });
     let how = Delivery { balancer, limits, is_http2, choice };
-    let lease = balancer.lease_or_hold(choice).await.ok_or(Rejection::NoTask)?;
+    let lease = balancer.lease_or_queue(choice).await.ok_or(Rejection::NoTask)?;
     let (mut response, mut lease) = timeout(limits.client_stall, deliver(how, lease, question, |_, _| {}))
         .await
         .map_err(|_| Rejection::SlowTask)??;

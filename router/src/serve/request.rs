@@ -36,7 +36,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_DISCARDED: usize = 4 << 20;
 
 /// What the requests of one connection share.
-pub(super) struct Visitor {
+pub(super) struct ClientConnection {
     pub(super) state: Arc<ServerState>,
     pub(super) sender: Sender,
     pub(super) thread: usize,
@@ -65,12 +65,12 @@ struct AdmittedRequest {
 
 /// Answers a request. The future is boxed, because an idle connection would keep the space for it.
 pub(super) fn answer(
-    visitor: Arc<Visitor>,
+    client: Arc<ClientConnection>,
     mut request: Request<Incoming>,
 ) -> BoxFuture<'static, Result<Response<ReplyBody>, Infallible>> {
-    let mut open = OpenRequest::new(&visitor.activity);
+    let mut open = OpenRequest::new(&client.activity);
     let (is_http1, is_head) = (request.version() < Version::HTTP_2, request.method() == Method::HEAD);
-    let is_crowded = visitor.state.is_crowded();
+    let is_crowded = client.state.is_crowded();
     if is_http1 && is_crowded {
         release_read_buffer(&mut request);
     }
@@ -78,15 +78,15 @@ pub(super) fn answer(
         // After a refused upgrade, a proxy in front may believe that it has a tunnel. Clients that ask for HTTP/2 with
         // each request keep their connection.
         let may_be_tunnel = request.headers().contains_key(UPGRADE)
-            && (upgrade::protocols(request.headers()).next().is_some() || visitor.state.trusts(visitor.sender.address));
+            && (upgrade::protocols(request.headers()).next().is_some() || client.state.trusts(client.sender.address));
         let began = Instant::now();
         let (head, mut body) = request.map(Some).into_parts();
-        let result = visitor.respond(head, &mut body, &mut open).await;
+        let result = client.respond(head, &mut body, &mut open).await;
         if let Some(body) = body.filter(|body| !is_http1 && !body.is_end_stream()) {
-            visitor.discard(body);
+            client.discard(body);
         }
         let closes =
-            may_be_tunnel || visitor.state.is_retired() || result.as_ref().is_err_and(|rejection| rejection.closes());
+            may_be_tunnel || client.state.is_retired() || result.as_ref().is_err_and(|rejection| rejection.closes());
         let mut response = result.unwrap_or_else(rejection_page);
         authenticate::add_cookies(response.headers_mut(), std::mem::take(&mut open.cookies));
         *response.version_mut() = Version::HTTP_11;
@@ -102,7 +102,7 @@ pub(super) fn answer(
             response.headers_mut().insert(CONTENT_LENGTH, length.into());
         }
         let service = open.service.as_deref().map(service_of).unwrap_or_default();
-        visitor.state.traffic.count(visitor.thread, service, response.status(), began.elapsed());
+        client.state.traffic.count(client.thread, service, response.status(), began.elapsed());
         if let Some(line) = &mut open.line {
             line.status = response.status().as_u16();
         }
@@ -110,7 +110,7 @@ pub(super) fn answer(
     })
 }
 
-impl Visitor {
+impl ClientConnection {
     /// Dropping the body would reset its stream right after the response, and some clients then lose that response.
     fn discard(&self, body: Incoming) {
         let read = async move {
@@ -214,7 +214,7 @@ impl Visitor {
         let visit = Visit::new(subscriber(from.client), &head.method, &head.uri);
         let visit = if passage.is_grpc { visit.with_grpc() } else { visit };
         let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe, visit };
-        let lease = balancer.lease_or_hold(choice).await.ok_or(Rejection::NoTask)?;
+        let lease = balancer.lease_or_queue(choice).await.ok_or(Rejection::NoTask)?;
         Ok(Continue(AdmittedRequest { head, passage, from, visit, balancer, lease, preferred, sticky, compress, h2c }))
     }
 

@@ -1,7 +1,7 @@
-//! Judges services and tasks by what their visitors get. It has no clock: a tick is a second.
+//! Judges services and tasks by what their clients get. It has no clock: a tick is a second.
 //!
 //! Anybody can call a broken page, so a failure is a *fault* only if such a request has succeeded before. A task fails
-//! if it has clearly more faults than its siblings in the same time, and on trial also if one of its pages is broken. A
+//! if it has clearly more faults than its siblings in the same time, and a canary also if one of its pages is broken. A
 //! service fails if most of its clients do, or most of those that write.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 
 /// The kinds of requests whose success a service remembers. A new one may displace another.
 const REMEMBERED: usize = 1024;
-/// The kinds of requests whose last tryout a task remembers.
+/// The number of kinds of requests for which a canary remembers its last result.
 const PAGES: usize = 256;
 const UNTRIED: u8 = 0;
 const ANSWERED: u8 = 1;
-/// Two tryouts in a row were faults.
+/// Two canary requests in a row were faults.
 const BROKEN: u8 = ANSWERED + 2;
 /// A request counts as failed if its task answers neither it nor any other for this time.
 pub(super) const LATE: Duration = Duration::from_secs(10);
@@ -28,18 +28,18 @@ const GROUPS: usize = 32;
 /// The ticks between two verdicts about a service, and after which too few requests for one are forgotten.
 const INTERVAL: u32 = 5;
 const MAX_INTERVAL: u32 = 60;
-/// The ticks after which a verdict ends that no request has confirmed. The watch of a revision relies on this.
+/// The ticks after which a verdict ends that no request has confirmed. The monitoring of a revision relies on this.
 const LIFETIME: u32 = 180;
-/// The fewest failures for a verdict. Fewer suffice on trial, where a regular task has answered each of them.
+/// The fewest failures for a verdict. Fewer suffice for a canary, where a regular task has answered each of them.
 const MIN_FAILURES: u32 = 5;
-const MIN_TRIAL_FAULTS: u32 = 3;
+const MIN_CANARY_FAULTS: u32 = 3;
 /// So many clients show that a service fails, whatever they ask for.
 const MIN_CLIENTS: usize = 3;
 /// How many times higher than those of its siblings the odds of a fault are at a task that fails.
 const MIN_ODDS_RATIO: f32 = 4.0;
-/// The least share of faults among the requests of a task that fails, and of one on trial.
+/// The least share of faults among the requests of a task that fails, and of a canary.
 const MIN_SHARE: f32 = 0.25;
-const MIN_TRIAL_SHARE: f32 = 0.01;
+const MIN_CANARY_SHARE: f32 = 0.01;
 /// A task has recovered after so many ticks without a fault, and as many successes. Each relapse doubles the latter.
 const RECOVERY: u32 = 3;
 const MAX_DOUBLINGS: u32 = 4;
@@ -83,7 +83,8 @@ pub(super) struct Tally {
     faults: AtomicU32,
     /// Of the last fault; 0: there was no answer.
     status: AtomicU16,
-    /// How the last tryouts of each kind of request have ended: [`UNTRIED`], [`ANSWERED`], or more for each fault.
+    /// How the last canary requests of each kind ended: [`UNTRIED`], [`ANSWERED`], or more for each
+    /// fault.
     pages: [AtomicU8; PAGES],
 }
 
@@ -108,13 +109,13 @@ impl Tally {
         self.successes.load(Relaxed)
     }
 
-    /// Records a tryout. It is a fault if only a regular task could answer the request.
-    pub(super) fn add_tryout(&self, visit: Visit, is_fault: bool) {
+    /// Records a canary request. It is a fault if only a regular task could answer the request.
+    pub(super) fn add_canary_request(&self, visit: Visit, is_fault: bool) {
         let next = |last: u8| Some(if is_fault { last.clamp(ANSWERED, BROKEN - 1) + 1 } else { ANSWERED });
         let _ = self.pages[visit.kind as usize % PAGES].fetch_update(Relaxed, Relaxed, next);
     }
 
-    /// Whether the last tryout of such a request has ended without a fault.
+    /// Whether the last canary request of this kind ended without a fault.
     pub(super) fn has_answered(&self, visit: Visit) -> bool {
         self.pages[visit.kind as usize % PAGES].load(Relaxed) == ANSWERED
     }
@@ -124,11 +125,11 @@ impl Tally {
     }
 }
 
-/// What the visitors of a service get.
+/// What the clients of a service get.
 pub(super) struct ServiceEvidence {
     succeeded: [AtomicU32; REMEMBERED],
     all: Votes,
-    /// The requests that change data. No trial covers them, and they are too rare to decide the verdict of `all`.
+    /// The requests that change data. No canary gets them, and they are too rare to decide the verdict of `all`.
     writes: Votes,
 }
 
@@ -225,10 +226,10 @@ impl ServiceEvidence {
 }
 
 impl Votes {
-    /// `visitors`: all clients of the service, if only some of them are counted here.
-    fn tick(&self, verdict: &mut ServiceVerdict, visitors: Option<usize>) {
+    /// `all_clients`: all clients of the service, if only some of them are counted here.
+    fn tick(&self, verdict: &mut ServiceVerdict, all_clients: Option<usize>) {
         let counts =
-            self.groups.each_ref().map(|it| [&it.successes, &it.failures, &it.faults].map(|it| it.load(Relaxed)));
+            self.groups.each_ref().map(|group| [&group.successes, &group.failures, &group.faults].map(|counter| counter.load(Relaxed)));
         let [successes, failures, faults] = [0, 1, 2].map(|column| counts.iter().map(|row| row[column]).sum::<u32>());
         verdict.advance(successes, failures);
         if !verdict.counted_for.is_multiple_of(INTERVAL) {
@@ -237,11 +238,11 @@ impl Votes {
         let clients = counts.iter().filter(|[successes, failures, _]| successes + failures > 0).count();
         let failing = counts.iter().filter(|[successes, failures, _]| failures > successes).count();
         verdict.clients = if clients > 0 { clients } else { verdict.clients };
-        let is_shown = match (failing, visitors) {
+        let is_shown = match (failing, all_clients) {
             (MIN_CLIENTS.., None) => failures >= MIN_FAILURES,
             // On many sites only scanners write.
             (MIN_CLIENTS.., Some(_)) => faults >= MIN_FAILURES,
-            _ => faults >= MIN_FAILURES.max(successes + 1) && 2 * failing > visitors.unwrap_or(0),
+            _ => faults >= MIN_FAILURES.max(successes + 1) && 2 * failing > all_clients.unwrap_or(0),
         };
         if is_shown && 2 * failing > clients {
             let status = self.status.load(Relaxed);
@@ -261,7 +262,7 @@ impl Votes {
 
     fn restart(&self, verdict: &mut ServiceVerdict) {
         (verdict.counted_for, verdict.seen) = (0, [0; 2]);
-        let counters = self.groups.iter().flat_map(|it| [&it.successes, &it.failures, &it.faults]);
+        let counters = self.groups.iter().flat_map(|group| [&group.successes, &group.failures, &group.faults]);
         counters.for_each(|counter| counter.store(0, Relaxed));
     }
 }
@@ -288,7 +289,7 @@ pub(super) struct TaskEvidence {
     seen: [u32; 2],
     status: u16,
     /// The ticks and the successes since its last fault.
-    calm_for: u32,
+    ticks_since_fault: u32,
     streak: u32,
     relapses: u32,
 }
@@ -297,13 +298,13 @@ pub(super) struct TaskEvidence {
 pub(super) struct Sibling<'a> {
     pub(super) evidence: &'a mut TaskEvidence,
     pub(super) tally: &'a Tally,
-    pub(super) is_on_trial: bool,
+    pub(super) is_canary: bool,
 }
 
 impl Sibling<'_> {
     /// Whether other tasks are compared with it.
     fn is_reference(&self) -> bool {
-        !self.is_on_trial && self.evidence.failing.is_none()
+        !self.is_canary && self.evidence.failing.is_none()
     }
 }
 
@@ -314,14 +315,14 @@ pub(super) fn compare(tasks: &mut [Sibling<'_>]) {
     tasks.iter_mut().for_each(|task| task.evidence.add(task.tally, if is_busy { 0.8 } else { 0.99 }));
     let references = || tasks.iter().filter(|task| task.is_reference()).map(|task| &task.evidence);
     let (count, successes, faults) =
-        references().fold((0, 0.0, 0.0), |sum, it| (sum.0 + 1, sum.1 + it.successes, sum.2 + it.faults));
+        references().fold((0, 0.0, 0.0), |sum, group| (sum.0 + 1, sum.1 + group.successes, sum.2 + group.faults));
     for task in tasks {
         let own = &task.evidence;
         let others = match task.is_reference() {
             true => (count > 1).then_some([successes - own.successes, faults - own.faults]),
             false => (count > 0).then_some([successes, faults]),
         };
-        task.evidence.judge(others, task.is_on_trial, task.is_on_trial && task.tally.has_broken_page());
+        task.evidence.judge(others, task.is_canary, task.is_canary && task.tally.has_broken_page());
     }
 }
 
@@ -332,17 +333,17 @@ impl TaskEvidence {
         (self.seen, self.status) = (now, tally.status.load(Relaxed));
         self.successes = self.successes * decay + successes as f32;
         self.faults = self.faults * decay + faults as f32;
-        (self.calm_for, self.streak) =
-            if faults > 0 { (0, 0) } else { (self.calm_for.saturating_add(1), self.streak.saturating_add(successes)) };
-        if self.calm_for >= LIFETIME {
+        (self.ticks_since_fault, self.streak) =
+            if faults > 0 { (0, 0) } else { (self.ticks_since_fault.saturating_add(1), self.streak.saturating_add(successes)) };
+        if self.ticks_since_fault >= LIFETIME {
             (self.faults, self.failing, self.relapses) = (0.0, None, 0);
         }
     }
 
     /// `others`: the successes and faults of its siblings, if it has any.
-    fn judge(&mut self, others: Option<[f32; 2]>, is_on_trial: bool, has_broken_page: bool) {
+    fn judge(&mut self, others: Option<[f32; 2]>, is_canary: bool, has_broken_page: bool) {
         let [successes, faults] = others.unwrap_or_default();
-        let (least, share) = if is_on_trial { (MIN_TRIAL_FAULTS, MIN_TRIAL_SHARE) } else { (MIN_FAILURES, MIN_SHARE) };
+        let (least, share) = if is_canary { (MIN_CANARY_FAULTS, MIN_CANARY_SHARE) } else { (MIN_FAILURES, MIN_SHARE) };
         // Half a request in each count keeps the odds finite.
         let is_worse = self.faults + 0.5 >= least as f32
             && successes >= faults
@@ -353,9 +354,9 @@ impl TaskEvidence {
             self.failing.get_or_insert(self.status);
         } else if self.failing.is_none() {
             self.failing = is_worse.then_some(self.status);
-        } else if self.calm_for >= RECOVERY && self.streak >= RECOVERY << self.relapses.min(MAX_DOUBLINGS) {
+        } else if self.ticks_since_fault >= RECOVERY && self.streak >= RECOVERY << self.relapses.min(MAX_DOUBLINGS) {
             (self.faults, self.failing, self.relapses) = (0.0, None, self.relapses + 1);
-        } else if is_on_trial {
+        } else if is_canary {
             // The end of the old tasks says nothing in favour of a new one.
             self.failing.take_if(|_| !is_worse && others.is_some());
         } else if others.is_none() || faults > successes {

@@ -14,17 +14,17 @@ use tokio::time::{sleep, timeout};
 
 use super::evidence::{Outage, ServiceEvidence, Sibling, Tally, TaskEvidence, Visit, compare};
 use super::link::{Link, LinkKind, LinkPool};
-use crate::config::{MAX_FAILURES, RequestFailure, Site, Standing, service_of};
+use crate::config::{MAX_FAILURES, RequestFailure, Site, TrafficState, service_of};
 use crate::limits::Limits;
 use crate::quota::Quota;
 
 /// A task that accepted no connection is the last choice for this many calls of [`ReadyTasks::maintain`].
 const AVOIDED_SECONDS: u8 = 5;
-/// A task on trial gets no request out of turn while it is answering this many.
-const MAX_TRYOUTS: usize = 2;
-/// How often the first held request of a service looks for a task.
+/// A canary gets no request out of turn while it is answering this many.
+const MAX_CANARY_REQUESTS: usize = 2;
+/// How often the first queued request of a service looks for a task.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The time between two held requests that go to a task. All at once would overflow its queue of connections.
+/// The time between two queued requests that go to a task. All at once would overflow its queue of connections.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A task.
@@ -49,7 +49,7 @@ pub(crate) struct ReadyTask {
 
 impl ReadyTask {
     /// Whether a task that fails gets this safe request. One in each second shows whether it has recovered.
-    fn takes_check(&self) -> bool {
+    fn takes_recovery_probe(&self) -> bool {
         self.unchecked_seconds.fetch_update(Relaxed, Relaxed, |seconds| (seconds > 1).then_some(1)).is_ok()
     }
 
@@ -57,9 +57,9 @@ impl ReadyTask {
         self.unchecked_seconds.load(Relaxed) > 0
     }
 
-    /// Whether a task on trial gets this request out of turn. In a short trial, its share may miss a page.
-    fn takes_tryout(&self, visit: Visit) -> bool {
-        !self.tally.has_answered(visit) && self.requests.load(Relaxed) < MAX_TRYOUTS
+    /// Whether a canary gets this request out of turn. In a short canary phase, its share may miss a page.
+    fn takes_canary_request(&self, visit: Visit) -> bool {
+        !self.tally.has_answered(visit) && self.requests.load(Relaxed) < MAX_CANARY_REQUESTS
     }
 
     pub(super) fn is_removed(&self) -> bool {
@@ -91,9 +91,9 @@ impl ReadyTask {
 /// The use of a task by one request. While it exists, the task is busy.
 pub(crate) struct Lease {
     pub(crate) task: Arc<ReadyTask>,
-    standing: Standing,
-    /// The task is on trial or fails, and a regular one can get the request afterwards.
-    pub(super) is_trial: bool,
+    traffic_state: TrafficState,
+    /// The task is a canary or fails, and a regular one can get the request afterwards.
+    pub(super) is_canary_request: bool,
     thread: usize,
     is_counted: bool,
     is_reusable: bool,
@@ -150,18 +150,18 @@ impl Drop for Lease {
 pub(crate) struct Balancer {
     /// The name of the cookie for sticky sessions. Services under one host name have different ones.
     pub(crate) cookie: String,
-    tasks: RwLock<Vec<(Arc<ReadyTask>, Standing)>>,
+    tasks: RwLock<Vec<(Arc<ReadyTask>, TrafficState)>>,
     turn: AtomicUsize,
     /// Created by the first request, because a router may have very many services without any.
     evidence: OnceLock<Box<ServiceEvidence>>,
-    /// See [`Site::hold`].
-    hold_seconds: AtomicU32,
+    /// See [`Site::queue_timeout`].
+    queue_seconds: AtomicU32,
     /// For how long no task has taken requests; 0: one does.
     outage_seconds: AtomicU32,
-    /// The held requests, in the order of their arrival.
+    /// The queued requests, in the order of their arrival.
     queue: tokio::sync::Mutex<()>,
-    /// Limits the held requests of all services. The memory address of a balancer identifies its service there.
-    hold_quota: Arc<Quota<usize>>,
+    /// Limits the queued requests of all services. The memory address of a balancer identifies its service there.
+    queue_quota: Arc<Quota<usize>>,
 }
 
 /// What decides about the task of a request.
@@ -180,34 +180,34 @@ pub(crate) struct Choice<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Regular,
-    Trial,
+    Canary,
     Failing,
     Avoided,
-    Flawed,
+    LastResort,
 }
 
 impl Rank {
-    fn of((task, standing): &(Arc<ReadyTask>, Standing)) -> Self {
-        match standing {
-            Standing::Flawed => Self::Flawed,
+    fn of((task, traffic_state): &(Arc<ReadyTask>, TrafficState)) -> Self {
+        match traffic_state {
+            TrafficState::LastResort => Self::LastResort,
             _ if task.is_avoided() => Self::Avoided,
-            Standing::Trial => Self::Trial,
-            Standing::Regular if task.is_failing() => Self::Failing,
-            Standing::Regular => Self::Regular,
+            TrafficState::Canary => Self::Canary,
+            TrafficState::Regular if task.is_failing() => Self::Failing,
+            TrafficState::Regular => Self::Regular,
         }
     }
 }
 
 impl Balancer {
     /// Chooses the first task for a request, and waits for one if there is none.
-    pub(crate) async fn lease_or_hold(&self, choice: Choice<'_>) -> Option<Lease> {
+    pub(crate) async fn lease_or_queue(&self, choice: Choice<'_>) -> Option<Lease> {
         match self.lease(choice, &[]) {
             Some(lease) => Some(lease),
-            None => Box::pin(self.hold(choice, &[])).await,
+            None => Box::pin(self.wait_in_queue(choice, &[])).await,
         }
     }
 
-    /// Chooses a task that is not in `failed`. If there is none, the request should be held.
+    /// Chooses a task that is not in `failed`. If there is none, the request should be queued.
     pub(super) fn lease(&self, choice: Choice<'_>, failed: &[SocketAddr]) -> Option<Lease> {
         self.choose(choice, failed, Rank::Avoided)
     }
@@ -220,35 +220,36 @@ impl Balancer {
         let (best, last) = untried
             .clone()
             .map(Rank::of)
-            .fold((Rank::Flawed, Rank::Regular), |(best, last), rank| (best.min(rank), last.max(rank)));
-        let may_try_out = choice.is_safe && best == Rank::Regular;
-        let is_due = |entry: &&(Arc<ReadyTask>, Standing)| match Rank::of(entry) {
-            Rank::Trial => entry.0.takes_tryout(choice.visit),
-            rank => rank == Rank::Failing && entry.0.takes_check(),
+            .fold((Rank::LastResort, Rank::Regular), |(best, last), rank| (best.min(rank), last.max(rank)));
+        let may_use_canary = choice.is_safe && best == Rank::Regular;
+        let is_due = |entry: &&(Arc<ReadyTask>, TrafficState)| match Rank::of(entry) {
+            Rank::Canary => entry.0.takes_canary_request(choice.visit),
+            rank => rank == Rank::Failing && entry.0.takes_recovery_probe(),
         };
-        let limit = if may_try_out { Rank::Trial } else { best.min(worst) };
+        let limit = if may_use_canary { Rank::Canary } else { best.min(worst) };
         let good = untried.clone().filter(|entry| Rank::of(entry) <= limit);
         let entry = choice
             .preferred
             .and_then(|tag| good.clone().find(|(task, _)| task.tag.as_bytes() == tag))
-            .or_else(|| untried.clone().filter(|_| may_try_out && last > Rank::Regular).find(is_due))
+            .or_else(|| untried.clone().filter(|_| may_use_canary && last > Rank::Regular).find(is_due))
             .or_else(|| good.clone().nth(self.turn.fetch_add(1, Relaxed).checked_rem(good.clone().count())?))
             // Another thread may have changed a rank meanwhile.
             .or_else(|| untried.clone().find(|entry| Rank::of(entry) <= worst))?;
         entry.0.requests.fetch_add(1, SeqCst);
-        let (task, is_trial) = (entry.0.clone(), may_try_out && Rank::of(entry) != Rank::Regular);
-        let (standing, thread) = (entry.1, choice.thread);
-        Some(Lease { task, standing, is_trial, thread, is_counted: true, is_reusable: true, link: None })
+        let (task, is_canary_request) = (entry.0.clone(), may_use_canary && Rank::of(entry) != Rank::Regular);
+        let (traffic_state, thread) = (entry.1, choice.thread);
+        Some(Lease { task, traffic_state, is_canary_request, thread, is_counted: true, is_reusable: true, link: None })
     }
 
-    /// Waits for a task until the service has been without one for its limit. A flawed task is the last choice.
-    pub(super) async fn hold(&self, choice: Choice<'_>, failed: &[SocketAddr]) -> Option<Lease> {
+    /// Waits for a task until the service has been without one for its limit. A task that fails its probes is the last
+    /// choice.
+    pub(super) async fn wait_in_queue(&self, choice: Choice<'_>, failed: &[SocketAddr]) -> Option<Lease> {
         let elapsed = self.outage_seconds.fetch_max(1, Relaxed);
-        let left = Duration::from_secs(self.hold_seconds.load(Relaxed).saturating_sub(elapsed).into());
+        let left = Duration::from_secs(self.queue_seconds.load(Relaxed).saturating_sub(elapsed).into());
         let wait = async {
-            let _share = self.hold_quota.take_for(Some(std::ptr::from_ref(self).addr()))?;
+            let _share = self.queue_quota.take_for(Some(std::ptr::from_ref(self).addr()))?;
             let _turn = self.queue.lock().await;
-            while self.hold_seconds.load(Relaxed) > 0 {
+            while self.queue_seconds.load(Relaxed) > 0 {
                 if self.tasks.read().iter().any(|entry| Rank::of(entry) <= Rank::Failing) {
                     sleep(RELEASE_INTERVAL).await;
                     if let Some(lease) = self.choose(choice, &[], Rank::Failing) {
@@ -259,13 +260,13 @@ impl Balancer {
             }
             None
         };
-        let held = if left.is_zero() { None } else { timeout(left, wait).await.ok().flatten() };
-        held.or_else(|| self.choose(choice, failed, Rank::Flawed))
+        let queued = if left.is_zero() { None } else { timeout(left, wait).await.ok().flatten() };
+        queued.or_else(|| self.choose(choice, failed, Rank::LastResort))
     }
 
     /// Records that a task has answered.
     pub(super) fn end_outage(&self, lease: &Lease) {
-        if self.outage_seconds.load(Relaxed) > 0 && lease.standing != Standing::Flawed {
+        if self.outage_seconds.load(Relaxed) > 0 && lease.traffic_state != TrafficState::LastResort {
             self.outage_seconds.store(0, Relaxed);
             lease.task.avoided_seconds.store(0, Relaxed);
         }
@@ -297,11 +298,11 @@ impl Balancer {
         let Some(evidence) = self.evidence.get() else { return };
         evidence.tick();
         let mut locked: Vec<_> =
-            usable(&tasks).map(|(task, standing)| (task.evidence.lock(), task, *standing)).collect();
-        let siblings = locked.iter_mut().map(|(evidence, task, standing)| Sibling {
+            usable(&tasks).map(|(task, traffic_state)| (task.evidence.lock(), task, *traffic_state)).collect();
+        let siblings = locked.iter_mut().map(|(evidence, task, traffic_state)| Sibling {
             evidence,
             tally: &task.tally,
-            is_on_trial: *standing == Standing::Trial,
+            is_canary: *traffic_state == TrafficState::Canary,
         });
         compare(&mut siblings.collect::<Vec<_>>());
         for (evidence, task, _) in locked {
@@ -314,7 +315,7 @@ impl Balancer {
 /// The tasks of all services.
 pub(crate) struct ReadyTasks {
     threads: usize,
-    hold_quota: Arc<Quota<usize>>,
+    queue_quota: Arc<Quota<usize>>,
     balancers: BTreeMap<String, Arc<Balancer>>,
     /// Removed tasks that may still be busy.
     removed: Vec<Arc<ReadyTask>>,
@@ -323,8 +324,8 @@ pub(crate) struct ReadyTasks {
 impl ReadyTasks {
     pub(crate) fn new(limits: &Limits) -> Self {
         // The other half is for the services that have tasks.
-        let hold_quota = Quota::new(limits.requests / 2);
-        Self { threads: limits.threads, hold_quota, balancers: BTreeMap::new(), removed: Vec::new() }
+        let queue_quota = Quota::new(limits.requests / 2);
+        Self { threads: limits.threads, queue_quota, balancers: BTreeMap::new(), removed: Vec::new() }
     }
 
     /// Sets the tasks of all services. Returns the balancers in the order of `wanted`.
@@ -332,9 +333,9 @@ impl ReadyTasks {
         let (mut known, mut ordered) = (std::mem::take(&mut self.balancers), Vec::new());
         for (name, site) in wanted {
             let balancer = known.remove(name).unwrap_or_else(|| {
-                let (tasks, turn, evidence, hold_seconds, outage_seconds, queue) = Default::default();
-                let (cookie, hold_quota) = (format!("skep_{}", tag(service_of(name))), self.hold_quota.clone());
-                Arc::new(Balancer { cookie, tasks, turn, evidence, hold_seconds, outage_seconds, queue, hold_quota })
+                let (tasks, turn, evidence, queue_seconds, outage_seconds, queue) = Default::default();
+                let (cookie, queue_quota) = (format!("skep_{}", tag(service_of(name))), self.queue_quota.clone());
+                Arc::new(Balancer { cookie, tasks, turn, evidence, queue_seconds, outage_seconds, queue, queue_quota })
             });
             self.update(&balancer, site);
             ordered.push(balancer.clone());
@@ -345,7 +346,7 @@ impl ReadyTasks {
     }
 
     fn update(&mut self, balancer: &Balancer, site: &Site) {
-        balancer.hold_seconds.store(site.hold.as_secs().try_into().unwrap_or(u32::MAX), Relaxed);
+        balancer.queue_seconds.store(site.queue_timeout.as_secs().try_into().unwrap_or(u32::MAX), Relaxed);
         let addresses = |tasks: &[_]| -> Vec<SocketAddr> { usable(tasks).map(|(task, _)| task.address).collect() };
         let mut tasks = balancer.tasks.write();
         let (before, mut new) = (addresses(&tasks), site.tasks.clone());
@@ -354,12 +355,12 @@ impl ReadyTasks {
             task.pools.iter().for_each(|pool| *pool.lock() = LinkPool::default());
             self.removed.push(task);
         }
-        for (task, standing) in tasks.iter_mut() {
+        for (task, traffic_state) in tasks.iter_mut() {
             new.remove(&task.id);
-            *standing = site.standing(&task.id);
+            *traffic_state = site.traffic_state(&task.id);
         }
         tasks.extend(new.into_iter().map(|(id, address)| {
-            let (standing, pools) = (site.standing(&id), (0..self.threads).map(|_| Mutex::default()).collect());
+            let (traffic_state, pools) = (site.traffic_state(&id), (0..self.threads).map(|_| Mutex::default()).collect());
             let (requests, is_removed, avoided_seconds, probe, tally, evidence, unchecked_seconds) = Default::default();
             let tag = tag(&id);
             let task = ReadyTask {
@@ -376,15 +377,15 @@ impl ReadyTasks {
                 evidence,
                 unchecked_seconds,
             };
-            (Arc::new(task), standing)
+            (Arc::new(task), traffic_state)
         }));
         // A service that gets its first replicas has not been waited for yet.
-        if addresses(&tasks) != before || site.hold.is_zero() {
+        if addresses(&tasks) != before || site.queue_timeout.is_zero() {
             balancer.outage_seconds.store(0, Relaxed);
         }
     }
 
-    /// The services and tasks whose requests fail. Those on trial come first, because their proofs depend on it.
+    /// The services and tasks whose requests fail. Canaries come first, because their verification depends on it.
     pub(crate) fn failures(&self) -> Vec<RequestFailure> {
         let mut found = Vec::new();
         for (name, balancer) in &self.balancers {
@@ -398,8 +399,8 @@ impl ReadyTasks {
             if let Some(Outage { status, unnoticed_seconds, only_writes }) = evidence.failing() {
                 found.push((1, RequestFailure { unnoticed_seconds, only_writes, ..failure(None, status) }));
             }
-            for (task, standing) in usable(&balancer.tasks.read()) {
-                let order = if *standing == Standing::Trial { 0 } else { 2 };
+            for (task, traffic_state) in usable(&balancer.tasks.read()) {
+                let order = if *traffic_state == TrafficState::Canary { 0 } else { 2 };
                 found.extend(task.evidence.lock().failing.map(|status| (order, failure(Some(&task.id), status))));
             }
         }
@@ -429,8 +430,8 @@ impl ReadyTasks {
     }
 }
 
-fn usable(tasks: &[(Arc<ReadyTask>, Standing)]) -> impl Iterator<Item = &(Arc<ReadyTask>, Standing)> {
-    tasks.iter().filter(|(_, standing)| *standing != Standing::Flawed)
+fn usable(tasks: &[(Arc<ReadyTask>, TrafficState)]) -> impl Iterator<Item = &(Arc<ReadyTask>, TrafficState)> {
+    tasks.iter().filter(|(_, traffic_state)| *traffic_state != TrafficState::LastResort)
 }
 
 fn tag(name: &str) -> String {

@@ -1,6 +1,6 @@
 //! Sends a request to a task. It is sent again only if no task has received it, or if its method is idempotent.
 //!
-//! A task on trial gets only a copy of a safe request. If it fails, a regular task answers the client.
+//! A canary gets only a copy of a safe request. If it fails, a regular task answers the client.
 
 use std::error::Error;
 use std::io;
@@ -24,7 +24,7 @@ use super::upload::{Upload, UploadProgress};
 use crate::limits::Limits;
 use crate::rules::rejection::Rejection;
 
-/// The most attempts for one request: enough to pass the tasks of a dead node, and for those while it is held.
+/// The most attempts for one request: enough to pass the tasks of a dead node, and for those while it is queued.
 const MAX_ATTEMPTS: usize = 24;
 /// How often tasks may receive one request. A request that crashes its task must not crash all of them.
 const MAX_SENT: usize = 3;
@@ -52,8 +52,8 @@ pub(crate) async fn deliver(
     on_failure: impl FnMut(&str, &dyn Error),
 ) -> Result<Delivered, Rejection> {
     set_protocol(&mut request, how.is_http2).ok_or(Rejection::Host)?;
-    match first.is_trial.then(|| copy(&request)).flatten() {
-        Some(copy) => Box::pin(how.try_out(first, copy, request, on_failure)).await,
+    match first.is_canary_request.then(|| copy(&request)).flatten() {
+        Some(copy) => Box::pin(how.send_canary_request(first, copy, request, on_failure)).await,
         None => how.send(Some(first), request, on_failure).await,
     }
 }
@@ -87,8 +87,8 @@ impl Drop for Unanswered<'_> {
 }
 
 impl Delivery<'_> {
-    /// Sends `copy` to a task that is on trial or fails. Unless that succeeds, a regular task gets the request.
-    async fn try_out(
+    /// Sends `copy` to a canary or a task that fails. Unless that succeeds, a regular task gets the request.
+    async fn send_canary_request(
         &self,
         mut lease: Lease,
         copy: Request<Upload>,
@@ -114,11 +114,11 @@ impl Delivery<'_> {
             }
             Ok(Response::from_parts(head, Download::read_ahead(body).await.map_err(io::Error::other)?))
         };
-        let result = timeout(self.limits.trial, attempt).await;
+        let result = timeout(self.limits.canary_response, attempt).await;
         let was_late = result.is_err();
         match result.map_err(io::Error::from).flatten() {
             Ok(response) => {
-                task.tally.add_tryout(self.choice.visit, false);
+                task.tally.add_canary_request(self.choice.visit, false);
                 self.count_response(&lease, response.status());
                 return Ok((response, lease));
             }
@@ -128,15 +128,15 @@ impl Delivery<'_> {
         let began = Instant::now();
         let (response, lease) = self.send(None, request, on_failure).await?;
         // A page that is broken or slow at both tasks says nothing against the first.
-        let is_fault = !response.status().is_server_error() && (!was_late || began.elapsed() < self.limits.trial / 3);
-        task.tally.add_tryout(self.choice.visit, is_fault);
+        let is_fault = !response.status().is_server_error() && (!was_late || began.elapsed() < self.limits.canary_response / 3);
+        task.tally.add_canary_request(self.choice.visit, is_fault);
         if is_fault {
             task.tally.add_fault(status);
         }
         Ok((response, lease))
     }
 
-    /// Sends a request to one task after the other. If none is left, it is held until the service has another.
+    /// Sends a request to one task after the other. If none is left, it is queued until the service has another.
     async fn send(
         &self,
         mut first: Option<Lease>,
@@ -146,7 +146,7 @@ impl Delivery<'_> {
         let (progress, mut failed, mut sent) = (request.body().progress(), Vec::new(), 0);
         let is_repeatable = request.method().is_idempotent() && progress.is_none();
         let choice = Choice { is_safe: false, ..self.choice };
-        // A visitor can make a handshake fail. So that is a fault only if another task answers the request.
+        // A client can make a handshake fail. So that is a fault only if another task answers the request.
         let mut failed_handshakes = Vec::<Arc<ReadyTask>>::new();
         for attempt in 0..MAX_ATTEMPTS {
             let mut lease = match first.take().or_else(|| self.balancer.lease(choice, &failed)) {
@@ -159,8 +159,8 @@ impl Delivery<'_> {
                     let evidence = self.balancer.evidence();
                     evidence.add_failure(self.choice.visit, 0, sent == 0 || evidence.is_fault(self.choice.visit, 0));
                     // A task that has got the request must not get it again.
-                    let lease = Box::pin(self.balancer.hold(choice, &failed)).await;
-                    lease.filter(|it| sent == 0 || !failed.contains(&it.task.address)).ok_or(Rejection::TaskFailed)?
+                    let lease = Box::pin(self.balancer.wait_in_queue(choice, &failed)).await;
+                    lease.filter(|lease| sent == 0 || !failed.contains(&lease.task.address)).ok_or(Rejection::TaskFailed)?
                 }
             };
             let task = lease.task.clone();

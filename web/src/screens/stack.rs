@@ -12,7 +12,7 @@ use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails};
 use super::services;
 use crate::actions::Action;
 use crate::error::{Result, optional};
-use crate::figures::FigureSource;
+use crate::metrics::MetricsSource;
 use crate::view::changes::{self, origin};
 use crate::view::diagram::{self, Vertex};
 use crate::view::health::Health;
@@ -26,10 +26,10 @@ const MAX_SERVICES: usize = 40;
 
 pub(crate) async fn show(
     Extension(client): Extension<Client>,
-    Extension(source): Extension<FigureSource>,
+    Extension(source): Extension<MetricsSource>,
     Path(name): Path<String>,
 ) -> Result<Screen> {
-    let (stack, report, services, routes, figures) = tokio::join!(
+    let (stack, report, services, routes, metrics) = tokio::join!(
         client.stacks().get(&name),
         client.swarm().health(),
         services::of_stack(&client, &name),
@@ -45,8 +45,8 @@ pub(crate) async fn show(
             (section("In progress", progress(&stack)))
         }
         @if (1..=MAX_SERVICES).contains(&services.len()) { (section("Dependencies", dependencies(&stack, &services, &routes, &health))) }
-        (section("Services", services::table(services.iter().collect(), services::MAX_ROWS, &health, &routes, figures.history())))
-        (figures.remarks())
+        (section("Services", services::table(services.iter().collect(), services::MAX_ROWS, &health, &routes, metrics.history())))
+        (metrics.remarks())
         (section("Revisions", html! {
             @if stack.revisions.is_empty() {
                 (empty("A stack of `docker stack deploy` has no revisions. It gets them from:", &format!("skep stack deploy -c compose.yaml {name}")))
@@ -63,8 +63,8 @@ pub(crate) async fn show(
             @if !newest.note.is_empty() { span { (newest.note) } }
         }
         @if let Some(source) = &stack.source {
-            span { "Follows " (source.location()) }
-            span { "last look " (ago(&source.looked_at)) ": " (source.summary()) }
+            span { "Syncs with " (source.location()) }
+            span { "last poll " (ago(&source.polled_at)) ": " (source.summary(&stack.revisions)) }
         }
         @for url in stack.urls.iter().take(3) { span { (link::site(url)) } }
     };
@@ -83,7 +83,7 @@ pub(super) fn progress(stack: &StackDetails) -> Markup {
             p { (Tone::Busy.mark()) strong { (link::stack(&stack.name)) } " revision " (newest.revision) (origin(newest)) }
         }
         @for one in &stack.progress {
-            @let waits = (!one.waits_for.is_empty()).then(|| format!("waits for {}", one.waits_for.join(", ")));
+            @let waits = (!one.waits_for.is_empty()).then(|| format!("waiting for {}", one.waits_for.join(", ")));
             (step(&one.service, one.running, one.wanted, waits.as_ref().unwrap_or(&one.error)))
         }
     } }
@@ -124,16 +124,16 @@ fn revision(stack: &StackDetails, revision: &RevisionDetails, histories: &Servic
         div.line {
             strong { "Revision " (revision.revision) }
             (result(revision.result))
-            @if revision.watched_until.is_some() { span.tag { "still watched" } }
-            @if revision.failed_late { span.tag { "after its deployment" } }
+            @if revision.monitored_until.is_some() { span.tag { "still monitored" } }
+            @if revision.failed_late { span.tag { "after it was deployed" } }
             span.faint { (origin(revision)) }
             @if !is_newest && revision.result == DeploymentResult::Deployed {
                 (Action::RollBackStack { stack: stack.name.clone(), to: Some(revision.revision), seen: None }.small_button("Roll back to this"))
             }
         }
         (changes::release(revision))
-        @if let Some(restored) = revision.restores { p.faint { "Has the content of revision " (restored) ". " (revision.rollback_note) } }
-        @for text in [&revision.cause].into_iter().chain(&revision.problems).chain(&revision.notes).filter(|it| !it.is_empty()) {
+        @if let Some(restored) = revision.restores { p.faint { "Rollback to revision " (restored) ". " (revision.rollback_note) } }
+        @for text in [&revision.cause].into_iter().chain(&revision.problems).chain(&revision.notes).filter(|text| !text.is_empty()) {
             p { (sentence(text)) }
         }
         (output(&revision.failed_task_log))
@@ -147,7 +147,7 @@ fn result(result: DeploymentResult) -> Badge {
         DeploymentResult::Deploying => Tone::Busy.badge("deploying"),
         DeploymentResult::Deployed => Tone::Good.badge("deployed"),
         DeploymentResult::Failed => Tone::Bad.badge("failed"),
-        DeploymentResult::RolledBack => Tone::Bad.badge("failed, and rolled back"),
+        DeploymentResult::RolledBack => Tone::Bad.badge("failed and rolled back"),
         DeploymentResult::Replaced => Tone::Idle.badge("replaced"),
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Flaw, Readiness};
+use crate::{FailedCheck, Readiness};
 
 /// What a task answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,8 +40,8 @@ impl Answer {
             (_, Some(former)) if former.quality() <= self.quality() => Readiness::Ready,
             _ if !is_overdue => Readiness::Pending,
             (Self::Error(503), None) if !is_chosen => Readiness::Ready,
-            (Self::Error(status), _) => Readiness::Flawed(Flaw::Error(status)),
-            (Self::Silence, _) => Readiness::Flawed(Flaw::Silence),
+            (Self::Error(status), _) => Readiness::Failing(FailedCheck::Error(status)),
+            (Self::Silence, _) => Readiness::Failing(FailedCheck::Silence),
         }
     }
 }
@@ -50,22 +50,23 @@ impl Readiness {
     /// The [`Answer::readiness`] of the first port that is not ready. Each is compared with the same port of the former
     /// tasks, so that one which always fails does not excuse the others.
     pub fn of_ports(answers: &Answers, former: &Answers, is_overdue: bool, is_chosen: bool) -> Self {
-        let mut ports = answers.iter().map(|(port, it)| it.readiness(former.get(port).copied(), is_overdue, is_chosen));
+        let mut ports = answers.iter().map(|(port, answer)| answer.readiness(former.get(port).copied(), is_overdue, is_chosen));
         ports.find(|readiness| *readiness != Self::Ready).unwrap_or(Self::Ready)
     }
 
-    /// Whether this result of a probe takes the place of the last one. A flaw gives way only to one of a later stage of
-    /// a start: otherwise a task that alternates between two would cause reports for ever, and never meet a deadline.
+    /// Whether this result of a probe takes the place of the last one. A failed check gives way only to one of a later
+    /// stage of a start: otherwise a task that alternates between two would cause reports for ever, and never meet a
+    /// deadline.
     pub fn supersedes(self, last: Self) -> bool {
-        let stage = |flaw| match flaw {
-            Flaw::ClosedPorts(None) => 0,
-            Flaw::ClosedPorts(Some(_)) => 1,
-            Flaw::Silence => 2,
-            Flaw::Error(502..=504) => 3,
-            Flaw::Error(_) => 4,
+        let stage = |failed_check| match failed_check {
+            FailedCheck::ClosedPorts(None) => 0,
+            FailedCheck::ClosedPorts(Some(_)) => 1,
+            FailedCheck::Silence => 2,
+            FailedCheck::Error(502..=504) => 3,
+            FailedCheck::Error(_) => 4,
         };
         match (self, last) {
-            (Self::Flawed(new), Self::Flawed(old)) => stage(new) > stage(old),
+            (Self::Failing(new), Self::Failing(old)) => stage(new) > stage(old),
             _ => self != last,
         }
     }
@@ -82,28 +83,28 @@ mod tests {
         let former = ports(Good, Error(500));
         let judge = |answers| Readiness::of_ports(&answers, &former, true, false);
         assert_eq!(judge(ports(Good, Error(500))), Readiness::Ready);
-        assert_eq!(judge(ports(Error(500), Error(500))), Readiness::Flawed(Flaw::Error(500)));
-        assert_eq!(judge(ports(Good, Silence)), Readiness::Flawed(Flaw::Silence));
+        assert_eq!(judge(ports(Error(500), Error(500))), Readiness::Failing(FailedCheck::Error(500)));
+        assert_eq!(judge(ports(Good, Silence)), Readiness::Failing(FailedCheck::Silence));
     }
 
     #[test]
-    fn two_flaws_do_not_alternate() {
-        let [gateway, error] = [502, 500].map(|status| Readiness::Flawed(Flaw::Error(status)));
+    fn two_failed_checks_do_not_alternate() {
+        let [gateway, error] = [502, 500].map(|status| Readiness::Failing(FailedCheck::Error(status)));
         assert!(error.supersedes(gateway) && !gateway.supersedes(error) && Readiness::Ready.supersedes(error));
     }
 
     #[test]
     fn an_error_counts_unless_the_former_version_is_no_better() {
-        let (ready, flawed) = ([Readiness::Ready; 2], |flaw| [Readiness::Pending, Readiness::Flawed(flaw)]);
+        let (ready, failing) = ([Readiness::Ready; 2], |failed_check| [Readiness::Pending, Readiness::Failing(failed_check)]);
         for (what, own, former, expected) in [
             ("a good release", Good, Some(Good), ready),
-            ("a bad one", Error(500), Some(Good), flawed(Flaw::Error(500))),
-            ("a slow start", Error(503), Some(Good), flawed(Flaw::Error(503))),
+            ("a bad one", Error(500), Some(Good), failing(FailedCheck::Error(500))),
+            ("a slow start", Error(503), Some(Good), failing(FailedCheck::Error(503))),
             ("the database is down", Error(500), Some(Error(500)), ready),
             ("an API without a first page", Error(503), Some(Error(503)), ready),
             ("its first deployment", Error(503), None, [Readiness::Pending, Readiness::Ready]),
-            ("its bad release", Error(500), Some(Error(503)), flawed(Flaw::Error(500))),
-            ("a first deployment that hangs", Silence, None, flawed(Flaw::Silence)),
+            ("its bad release", Error(500), Some(Error(503)), failing(FailedCheck::Error(500))),
+            ("a first deployment that hangs", Silence, None, failing(FailedCheck::Silence)),
         ] {
             assert_eq!([false, true].map(|is_overdue| own.readiness(former, is_overdue, false)), expected, "{what}");
         }

@@ -77,7 +77,7 @@ pub enum Readiness {
     /// It accepts connections, or its service does not require that.
     Ready,
     /// Its time is over, and it fails its probes. The managers decide whether it receives traffic anyway.
-    Flawed(Flaw),
+    Failing(FailedCheck),
     /// The health check failed, and the balancers must remove the task.
     Unhealthy,
     /// The health check failed, and the balancers have had time to remove the task. It can be stopped.
@@ -86,7 +86,7 @@ pub enum Readiness {
 
 /// How a task fails its probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flaw {
+pub enum FailedCheck {
     /// None of its ports accepts connections. It may listen at this address instead.
     ClosedPorts(Option<SocketAddr>),
     /// It answers with this status of HTTP.
@@ -120,7 +120,7 @@ pub struct Restarts {
 /// The observed state of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Facts {
-    /// A task has got its images while it was held.
+    /// A task has got its images while it waited to start.
     pub prepared: bool,
     /// The image of a task is on this node.
     pub image: bool,

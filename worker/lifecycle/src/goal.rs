@@ -24,7 +24,8 @@ impl Owner {
 /// The desired state of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Desired {
-    /// Held: a task gets its images and nothing else. Its predecessor may still use its addresses, ports and volumes.
+    /// Prepared: a task gets its images and nothing else. Its predecessor may still use its addresses, ports and
+    /// volumes.
     Ready,
     /// Running.
     Running,

@@ -28,7 +28,7 @@ pub mod volume;
 pub use answer::{Answer, Answers};
 pub use command::{AfterRun, Command};
 pub use exclusive::{Exclusive, conflict};
-pub use facts::{Container, Exit, Facts, Failure, Flaw, Process, Readiness, Restarts, Sandbox};
+pub use facts::{Container, Exit, Facts, Failure, FailedCheck, Process, Readiness, Restarts, Sandbox};
 pub use goal::{Desired, Goal, Owner};
 pub use health::{Check, Health, HealthStatus, Probe};
 pub use lifecycle::{Lifecycle, RECONNECT_GRACE};

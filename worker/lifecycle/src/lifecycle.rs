@@ -92,7 +92,7 @@ impl Lifecycle {
             // No balancer sends traffic to a user's container, and its health has no consequences.
             _ if !self.is_task() => Command::AwaitExit,
             Readiness::Pending => Command::AwaitReady,
-            Readiness::Ready | Readiness::Flawed(_) => Command::AwaitExit,
+            Readiness::Ready | Readiness::Failing(_) => Command::AwaitExit,
             Readiness::Unhealthy => Command::AwaitDeregistered,
             Readiness::Deregistered => Command::StopContainer,
         }

@@ -1,6 +1,6 @@
 //! The loops that look for faults of this node. They run on the session's thread, and never wait for a disk there.
 //!
-//! Faults are confirmed by a number of rounds, and not by a time. A daemon that gets no processor makes no rounds, so
+//! Faults are confirmed by a number of rounds, and not by a time. A daemon that gets no CPU makes no rounds, so
 //! starvation delays a report, and causes no false one.
 
 use std::path::PathBuf;
@@ -72,13 +72,13 @@ impl Monitor {
             let error = driver.borrow().last_error.clone().map(|error| Kind::Network(NetworkFault { error }));
             facts.set_faults(FaultSource::Network, network.observe(error));
             let obstacle = self.engine.network().driver().obstacle();
-            let obstacle = obstacle.map(|it| Kind::Firewall(FirewallFault { error: it.message, advice: it.advice }));
+            let obstacle = obstacle.map(|obstacle| Kind::Firewall(FirewallFault { error: obstacle.message, advice: obstacle.advice }));
             facts.set_faults(FaultSource::Firewall, firewall.observe(obstacle));
             let expiry = self.connector.overdue_certificate().map(|at| CertificateFault { expires_ns: unix_ns(at) });
             facts.set_faults(FaultSource::Certificate, certificate.observe(expiry.map(Kind::Certificate)));
-            let is_calm =
-                self.disks.is_calm() && [&memory, &network, &firewall, &certificate].iter().all(|it| it.is_calm());
-            pause(started, if is_calm { INTERVAL } else { FAULT_INTERVAL }).await;
+            let is_healthy =
+                self.disks.is_healthy() && [&memory, &network, &firewall, &certificate].iter().all(|tracker| tracker.is_healthy());
+            pause(started, if is_healthy { INTERVAL } else { FAULT_INTERVAL }).await;
         }
     }
 }
@@ -131,7 +131,7 @@ impl ConfirmedFault {
     }
 
     /// Whether there is no fault, and no sign of one.
-    fn is_calm(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         self.fault.is_none() && self.contrary == 0
     }
 }

@@ -122,10 +122,10 @@ impl ConfigBuilder {
 
     /// The allowed source addresses for published ports of services and of this node's tasks.
     fn sources(&self, assignments: &Assignments, open: &[OwnedTaskId]) -> Sources {
-        // A task on the network `host` has no sandbox. The ports of a held one still belong to its predecessor.
+        // A task on the network `host` has no sandbox. The ports of a prepared one still belong to its predecessor.
         let on_host = assignments.tasks().filter(|assigned| {
             on_host_network(assigned)
-                && assigned.task.as_ref().is_some_and(|task| !task.observed().is_terminal() && !task.is_held())
+                && assigned.task.as_ref().is_some_and(|task| !task.observed().is_terminal() && !task.is_prepared())
         });
         let tasks = open_tasks(assignments, open).map(|(_, assigned)| assigned).chain(on_host);
         let ports = self.restricted.values().flatten().chain(tasks.flat_map(TaskAssignment::host_ports));
@@ -299,9 +299,9 @@ fn service(id: &ServiceId, group: &ServiceGroup, own: IpAddr) -> Option<Service>
         let reached = ServiceNetwork { vip: on.virtual_ip.parse().ok(), aliases: on.aliases.clone() };
         (network.to_string(), reached)
     };
-    // Balancers can't repeat a request, so they use only the ready tasks with the best standing.
+    // Balancers can't repeat a request, so they use only the ready tasks with the best traffic state.
     let best = group.endpoints.values().flat_map(BTreeMap::values).filter_map(|item| match &item.kind {
-        Some(Kind::Endpoint(endpoint)) if endpoint.ready => Some(endpoint.standing),
+        Some(Kind::Endpoint(endpoint)) if endpoint.ready => Some(endpoint.traffic_state),
         _ => None,
     });
     let best = best.min().unwrap_or_default();
@@ -348,14 +348,14 @@ fn ranges(port: &v1::PortConfig) -> Vec<IpNet> {
     port.sources.iter().filter_map(|range| range.parse().ok()).collect()
 }
 
-/// Combines the endpoints of one task on all its networks. It is ready only if it has this standing.
-fn endpoint(networks: &ById<v1::Network>, standing: i32, own: IpAddr) -> Option<Endpoint> {
+/// Combines the endpoints of one task on all its networks. It is ready only if it has this traffic state.
+fn endpoint(networks: &ById<v1::Network>, traffic_state: i32, own: IpAddr) -> Option<Endpoint> {
     let mut found: Option<Endpoint> = None;
     for (network, item) in networks {
         let Some(Kind::Endpoint(assigned)) = &item.kind else { continue };
         let endpoint = match &mut found {
             Some(endpoint) => endpoint,
-            None => found.insert(endpoint_without_addresses(assigned, standing, own)?),
+            None => found.insert(endpoint_without_addresses(assigned, traffic_state, own)?),
         };
         if let Ok(address) = assigned.address.parse::<Ipv4Addr>() {
             endpoint.addresses.insert(network.to_string(), address);
@@ -364,14 +364,14 @@ fn endpoint(networks: &ById<v1::Network>, standing: i32, own: IpAddr) -> Option<
     found
 }
 
-fn endpoint_without_addresses(assigned: &ServiceEndpoint, standing: i32, own: IpAddr) -> Option<Endpoint> {
+fn endpoint_without_addresses(assigned: &ServiceEndpoint, traffic_state: i32, own: IpAddr) -> Option<Endpoint> {
     Some(Endpoint {
         task_id: assigned.task_id.clone(),
         name: assigned.name.clone(),
         hostname: assigned.hostname.clone(),
         node_id: assigned.node_id.clone(),
         underlay: underlay_address(&assigned.data_path_address, own)?,
-        ready: assigned.ready && assigned.standing == standing,
+        ready: assigned.ready && assigned.traffic_state == traffic_state,
         addresses: BTreeMap::new(),
     })
 }

@@ -11,7 +11,7 @@ use skep_proto::network::shown;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{self, AcmeChallenge, NetworkAssignment, RouterSettings, ServiceEndpoint, SiteAssignment};
 use skep_router::{
-    Challenge, Confidential, ForwardAuth, HostPath, KeyPair, RouterConfig, Site, Standing, site_of_port,
+    Challenge, Confidential, ForwardAuth, HostPath, KeyPair, RouterConfig, Site, TrafficState, site_of_port,
 };
 
 use crate::assignments::Assignments;
@@ -34,7 +34,7 @@ pub(super) fn of(assignments: &Assignments, settings: &RouterSettings, ingress: 
                 for port in other_ports.into_iter().map(Some).chain([None]) {
                     let (site, id) = (tasks.entry((&endpoint.service_id, port)).or_default(), &endpoint.task_id);
                     site.tasks.insert(id.clone(), SocketAddr::new(address.ip(), port.unwrap_or(address.port())));
-                    site.standings.extend(standing(endpoint).map(|standing| (id.clone(), standing)));
+                    site.traffic_states.extend(traffic_state(endpoint).map(|traffic_state| (id.clone(), traffic_state)));
                     site.tls_tasks.extend(has_tls.then(|| id.clone()));
                 }
             }
@@ -79,7 +79,7 @@ pub(crate) fn siblings(assignments: &Assignments, id: &TaskId) -> Option<(String
     let (task, ingress) = (assignments.task(id)?.task.as_ref()?, ingress(assignments)?);
     let addresses = assignments.kinds().filter_map(|kind| match kind {
         Kind::Endpoint(other) if other.service_id == task.service_id && other.task_id != task.id => {
-            ready_at(other, ingress).filter(|_| standing(other).is_none())
+            ready_at(other, ingress).filter(|_| traffic_state(other).is_none())
         }
         _ => None,
     });
@@ -87,11 +87,11 @@ pub(crate) fn siblings(assignments: &Assignments, id: &TaskId) -> Option<(String
 }
 
 /// `None`: it is regular.
-fn standing(endpoint: &ServiceEndpoint) -> Option<Standing> {
-    match endpoint.standing() {
-        v1::Standing::Regular => None,
-        v1::Standing::Trial => Some(Standing::Trial),
-        v1::Standing::Flawed => Some(Standing::Flawed),
+fn traffic_state(endpoint: &ServiceEndpoint) -> Option<TrafficState> {
+    match endpoint.traffic_state() {
+        v1::TrafficState::Regular => None,
+        v1::TrafficState::Canary => Some(TrafficState::Canary),
+        v1::TrafficState::LastResort => Some(TrafficState::LastResort),
     }
 }
 
@@ -106,7 +106,7 @@ fn site(
     assigned: &SiteAssignment,
     http: HttpSettings,
     port: Option<u16>,
-    Site { tasks, standings, tls_tasks, .. }: Site,
+    Site { tasks, traffic_states, tls_tasks, .. }: Site,
 ) -> Site {
     let is_own = |address: &String| !assigned.shadowed.contains(address);
     let routes = http
@@ -120,9 +120,9 @@ fn site(
         routes: routes.map(|HttpAddress { host, prefix }| HostPath { host: host.to_string(), prefix }).collect(),
         redirects: redirects.map(ToString::to_string).filter(is_own).collect(),
         tasks,
-        standings,
+        traffic_states,
         tls_tasks,
-        hold: if assigned.is_stopped { Duration::ZERO } else { http.hold_timeout },
+        queue_timeout: if assigned.is_stopped { Duration::ZERO } else { http.queue_timeout },
         strip_prefix: http.strip_prefix,
         plain_http: !http.tls,
         h2c: http.h2c,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use skep_budget::Budget;
 use skep_common::labels::Permission;
 use skep_common::template::{self, Field};
-use skep_engine::{DiskLimit, TaskContainer, task_container_id};
+use skep_engine::{TaskContainer, task_container_id};
 use skep_lifecycle::{Condition, Delay, Desired, Exclusive, Policy};
 use skep_proto::id::{ConfigId, NetworkId, OwnedTaskId, SecretId, TaskId};
 use skep_proto::network::{is_encrypted, shown, subnet_of};
@@ -109,15 +109,14 @@ fn translate(
         desired: Desired::from_state(task.desired_state()),
         container,
         exclusive,
-        disk: assigned.policy.as_ref().and_then(DiskLimit::of),
         invalid,
         restart: restart(assigned),
         ready_at: readiness::targets(assignments, task, &assigned.bound_ports),
         routed_at: readiness::routed_at(assignments, task),
         // A task that serves is not asked again after a restart of the daemon.
         http_probe: settings
-            .and_then(|it| it.http_probe.clone())
-            .filter(|_| !task.counts_as_running() || task.is_flawed()),
+            .and_then(|settings| settings.http_probe.clone())
+            .filter(|_| !task.counts_as_running() || task.has_failed_check()),
         ready_within: settings.and_then(|settings| settings.readiness_timeout),
         was_started: known >= TaskState::Starting && !known.is_terminal(),
         is_job: task.job,

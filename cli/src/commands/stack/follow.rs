@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use skep_client::Client;
 use skep_common::Hinted;
+use skep_common::phrases::{commit_not_deployed, short_commit};
 use skep_model::conditions::{ConditionKind, Severity};
 use skep_model::source::{FollowRequest, FollowSettings, SourceDetails};
 use skep_model::stack::DeploymentResult;
@@ -16,7 +17,7 @@ use crate::ui::bars::Bars;
 use crate::ui::output::line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The conditions of a follower that will not read the files soon.
+/// The conditions of a Git sync service that will not read the files soon.
 const STUCK: [ConditionKind; 3] = [ConditionKind::CrashLoop, ConditionKind::Unplaced, ConditionKind::UpdatePaused];
 /// How long the images of a commit may take to build.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_hours(2);
@@ -33,7 +34,7 @@ pub(crate) struct FollowFlags {
     /// Profile whose services are included
     #[arg(long = "profile", value_name = "PROFILE", requires = "url")]
     profiles: Vec<String>,
-    /// Time between two looks at the branch
+    /// Time between two polls of the branch
     #[arg(long, value_parser = parse::duration, default_value = "2m", value_name = "DURATION", requires = "url")]
     every: Duration,
     /// Secret with TOKEN or USER:TOKEN, for a private repository
@@ -82,19 +83,19 @@ pub(super) async fn follow(client: &Client, flags: FollowFlags) -> Result<()> {
     let earlier = watch::read(client, &stack).await?.and_then(|found| found.revisions.into_iter().next());
     let answer = client.stacks().follow(&stack, &FollowRequest { settings }).await?;
     let source = read(client, &stack).await?;
-    line(format!("Stack {stack} follows {}", source.location()))?;
+    line(format!("Stack {stack} syncs with {}", source.location()))?;
     if !answer.webhook_secret.is_empty() {
         line(format!("Webhook: {}\nSecret:  {}", source.webhook_url, answer.webhook_secret))?;
     }
     if detach {
         return line(format!("\"skep status {stack}\" shows the result"));
     }
-    let hint = format!("the stack goes on following; \"skep service logs {}\" has the details", source.follower);
-    let late = |_| Hinted::new(format!("commit {:.12} has no revision yet", source.commit), &hint);
+    let hint = format!("Git sync continues; \"skep service logs {}\" has the details", source.git_sync_service);
+    let late = |_| Hinted::new(commit_not_deployed(&source.commit, "timed out waiting for it"), &hint);
     match timeout(ATTEMPT_TIMEOUT, await_revision(client, &stack)).await.map_err(late)?? {
         Ok((commit, revision)) => {
-            line(format!("Commit {commit:.12} is revision {revision} of stack {stack}"))?;
-            match earlier.is_some_and(|it| it.revision == revision && it.result == DeploymentResult::Deployed) {
+            line(format!("Commit {} is revision {revision} of stack {stack}", short_commit(&commit)))?;
+            match earlier.is_some_and(|previous| previous.revision == revision && previous.result == DeploymentResult::Deployed) {
                 true => require_health(client, &stack).await,
                 false => watch::deployment(client, &stack, revision, &[]).await,
             }
@@ -107,8 +108,8 @@ pub(super) async fn follow(client: &Client, flags: FollowFlags) -> Result<()> {
 async fn require_health(client: &Client, stack: &str) -> Result<()> {
     watch::starting_tasks(client, stack).await;
     let mut conditions = client.swarm().health().await?.conditions;
-    conditions.retain(|it| it.object.stack == stack && it.severity != Severity::Notice);
-    let problems = Vec::from_iter(conditions.into_iter().map(|it| it.message));
+    conditions.retain(|condition| condition.object.stack == stack && condition.severity != Severity::Notice);
+    let problems = Vec::from_iter(conditions.into_iter().map(|condition| condition.message));
     ensure!(problems.is_empty(), watch::with_problems(stack, &format!("stack {stack} is unchanged"), &problems));
     watch::print_urls(client, stack).await
 }
@@ -116,18 +117,18 @@ async fn require_health(client: &Client, stack: &str) -> Result<()> {
 /// Waits for the newest commit. Returns it with its revision, or what prevents that.
 async fn await_revision(client: &Client, stack: &str) -> Result<Result<(String, u64), String>> {
     let bars = Bars::stderr();
-    let _spinner = bars.spinner("Reading the files, and building their images");
+    let _spinner = bars.spinner("Reading the commit and building its images");
     loop {
-        let SourceDetails { commit, revision, refusal, look_error, paused, follower, .. } = read(client, stack).await?;
+        let SourceDetails { commit, revision, refusal, poll_error, paused, git_sync_service, .. } = read(client, stack).await?;
         if let Some(revision) = revision {
             return Ok(Ok((commit, revision)));
         }
         let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
-        let fault = conditions.into_iter().find(|it| it.object.name == follower && STUCK.contains(&it.kind));
-        let pause = paused.then(|| "a user has paused the following".to_owned());
-        let mut obstacles = [refusal, look_error].into_iter().chain(pause).chain(fault.map(|it| it.message));
+        let fault = conditions.into_iter().find(|condition| condition.object.name == git_sync_service && STUCK.contains(&condition.kind));
+        let pause = paused.then(|| "Git sync is paused".to_owned());
+        let mut obstacles = [refusal, poll_error].into_iter().chain(pause).chain(fault.map(|condition| condition.message));
         if let Some(why) = obstacles.find(|text| !text.is_empty()) {
-            return Ok(Err(format!("commit {commit:.12} is not deployed: {why}")));
+            return Ok(Err(commit_not_deployed(&commit, &why)));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -135,10 +136,10 @@ async fn await_revision(client: &Client, stack: &str) -> Result<Result<(String, 
 
 async fn read(client: &Client, stack: &str) -> Result<SourceDetails> {
     let source = watch::read(client, stack).await?.and_then(|found| found.source);
-    source.with_context(|| format!("stack {stack} does not follow a repository any more"))
+    source.with_context(|| format!("Git sync was turned off for stack {stack}"))
 }
 
 pub(super) async fn unfollow(client: &Client, stack: &str) -> Result<()> {
     client.stacks().unfollow(stack).await?;
-    line(format!("Stack {stack} does not follow a repository any more"))
+    line(format!("Git sync is off for stack {stack}"))
 }

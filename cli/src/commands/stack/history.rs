@@ -23,24 +23,24 @@ pub(super) async fn ls(client: &Client, args: &ListArgs) -> Result<()> {
     let newest = || stacks.iter().filter_map(|stack| stack.revisions.first());
     table
         .column("Commit", "COMMIT", |stack| stack.revisions.first().map(RevisionDetails::short_commit))
-        .shown_if(newest().any(|it| !it.commit.is_empty()))
+        .shown_if(newest().any(|revision| !revision.commit.is_empty()))
         .low_priority();
     table
         .column("Note", "NOTE", |stack| stack.revisions.first().map(|newest| &newest.note))
-        .shown_if(newest().any(|it| !it.note.is_empty()))
+        .shown_if(newest().any(|revision| !revision.note.is_empty()))
         .low_priority();
     let follows = stacks.iter().any(|stack| stack.source.is_some());
     table.column("Source", "FOLLOWS", |stack| stack.source.as_ref().map(SourceDetails::location)).shown_if(follows);
-    table.column("LastLook", "LAST LOOK", |stack| stack.source.as_ref().map(last_look)).shown_if(follows);
+    table.column("LastPoll", "LAST POLL", |stack| stack.source.as_ref().map(last_poll)).shown_if(follows);
     if let Some(health) = HealthColumn::read(client, args).await {
         health.add_to(&mut table, SubjectKind::Stack, |stack| &stack.name);
     }
     table.print(args)
 }
 
-fn last_look(source: &SourceDetails) -> String {
-    let result = if source.look_error.is_empty() { source.summary() } else { "failed".to_owned() };
-    format!("{}: {result}", human::ago(&source.looked_at))
+fn last_poll(source: &SourceDetails) -> String {
+    let result = if source.poll_error.is_empty() { source.summary() } else { "failed".to_owned() };
+    format!("{}: {result}", human::ago(&source.polled_at))
 }
 
 /// What the last deployment of a stack has left.
@@ -76,7 +76,7 @@ pub(super) async fn print(client: &Client, stack: &str, format: Option<&str>) ->
     let found = client.stacks().get(stack).await?;
     let revisions = &found.revisions;
     if let Some(source) = found.source.as_ref().filter(|_| matches!(format, None | Some("table"))) {
-        output::line(format!("Follows {}; last look {}", source.location(), last_look(source)))?;
+        output::line(format!("Syncs with {}; last poll {}", source.location(), last_poll(source)))?;
     }
     match format {
         None | Some("table") if revisions.is_empty() => {
@@ -84,7 +84,7 @@ pub(super) async fn print(client: &Client, stack: &str, format: Option<&str>) ->
         }
         None | Some("table") => {
             let histories = ServiceHistories::read(client, &found, &super::services(client, stack).await?).await?;
-            revisions.iter().try_for_each(|it| output::text(&describe(it, &histories, changes::width())))
+            revisions.iter().try_for_each(|revision| output::text(&describe(revision, &histories, changes::width())))
         }
         Some(format) => table::items(revisions, format),
     }
@@ -101,10 +101,10 @@ fn describe(revision: &RevisionDetails, histories: &ServiceHistories, width: usi
         text.push_str(&indented(&format!("rollback to revision {to}{separator}{rollback_note}")));
     }
     let mut result = tone_of_state(word(revision.result)).paint(word(revision.result));
-    if revision.watched_until.is_some() {
-        result.push_str(", and still watched for failures");
+    if revision.monitored_until.is_some() {
+        result.push_str(", and still monitored for failures");
     } else if revision.failed_late {
-        result.push_str(" after its deployment");
+        result.push_str(" after it was deployed");
     }
     text.push_str(&indented(&if cause.is_empty() { result } else { format!("{result}: {cause}") }));
     for change in &revision.changes {
@@ -114,7 +114,7 @@ fn describe(revision: &RevisionDetails, histories: &ServiceHistories, width: usi
             changes::lines(&values.differences, width.saturating_sub(4)).lines().map(|line| format!("    {line}\n")),
         );
         if values.is_incomplete {
-            text.push_str(&indented("    the history of the service does not have this change"));
+            text.push_str(&indented("    details are no longer in the service's history"));
         }
     }
     if revision.more_changes > 0 {

@@ -4,7 +4,7 @@ mod deploy;
 mod files;
 mod follow;
 #[cfg(target_os = "linux")]
-mod follower;
+mod git_sync;
 mod git;
 mod history;
 mod plan;
@@ -82,8 +82,8 @@ pub(crate) enum Command {
     },
     /// The process of the service that `follow` creates
     #[cfg(target_os = "linux")]
-    #[command(hide = true)]
-    Follower { stack: String },
+    #[command(name = "follower", hide = true)]
+    GitSync { stack: String },
     /// Remove stacks; their volumes stay
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
@@ -125,7 +125,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Follow(flags) => Box::pin(follow::follow(client, flags)).await,
         Command::Unfollow { stack } => follow::unfollow(client, &stack).await,
         #[cfg(target_os = "linux")]
-        Command::Follower { stack } => Box::pin(follower::run(client, &stack)).await,
+        Command::GitSync { stack } => Box::pin(git_sync::run(client, &stack)).await,
         Command::Rm { detach, stacks } => remove(client, &stacks, detach).await,
     }
 }
@@ -154,8 +154,8 @@ async fn wait(client: &Client, stack: &str, revision: Option<u64>) -> Result<()>
         bail!("stack {stack} was removed");
     }
     let Some(newest) = found.revisions.first() else {
-        let message = format!("stack {stack} has no revisions, because \"skep stack deploy\" has never deployed it");
-        bail!(Hinted::new(message, format!("\"skep status {stack}\" shows whether it works")));
+        let message = format!("stack {stack} has no revisions: it was not deployed with \"skep stack deploy\"");
+        bail!(Hinted::new(message, format!("\"skep status {stack}\" shows whether it is healthy")));
     };
     // A rollback by the managers is a part of the result of the revision that has failed.
     let revision = revision.or(newest.undoes).unwrap_or(newest.revision);
@@ -164,7 +164,7 @@ async fn wait(client: &Client, stack: &str, revision: Option<u64>) -> Result<()>
     watch::deployment(client, stack, revision, &[]).await
 }
 
-/// Starts all removals before it waits for one, so that the end of this program does not leave some of them out.
+/// Starts all removals before it waits for one, so that the end of the CLI does not leave some of them out.
 async fn remove(client: &Client, stacks: &[String], detach: bool) -> Result<()> {
     let (mut started, mut failed) = (Vec::new(), Vec::new());
     for stack in stacks {

@@ -109,16 +109,16 @@ pub struct Progress {
     pub running: u64,
     /// The number of tasks that have finished.
     pub completed: u64,
-    /// The tasks match the spec, and are proven.
+    /// The tasks match the spec, and are verified.
     pub converged: bool,
-    /// Only the proofs of tasks are missing, apart from tasks without a node.
+    /// Only the verification of tasks is missing, apart from tasks without a node.
     pub monitoring: bool,
     /// Why the service does not converge further. Empty while it does.
     pub stopped: String,
     /// The state of the last rolling update, as `UpdateStatus` of a service.
     #[schema(value_type = Option<Object>)]
     pub update_status: Option<docker::ServiceUpdateStatus>,
-    /// How long a task has to serve for its proof, in nanoseconds.
+    /// How long a task has to serve until it is verified, in nanoseconds.
     pub monitor: i64,
     /// The newest revision that a client has requested, starting at 1. An automatic rollback does not change it.
     pub revision: u64,

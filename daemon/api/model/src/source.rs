@@ -16,7 +16,7 @@ pub struct FollowSettings {
     pub paths: Vec<String>,
     /// The profiles whose services are included.
     pub profiles: Vec<String>,
-    /// The time between two looks, in nanoseconds.
+    /// The time between two polls, in nanoseconds.
     pub interval: i64,
     /// The name of a secret with `TOKEN` or `USER:TOKEN`. Empty: the repository is public.
     pub credentials: String,
@@ -28,7 +28,7 @@ pub struct FollowSettings {
     pub webhook_host: String,
     /// Submodules are fetched, from any server that a commit names.
     pub submodules: bool,
-    /// Where the follower may run. Empty: on managers.
+    /// Where the Git sync service may run. Empty: on managers.
     pub constraints: Vec<String>,
 }
 
@@ -55,17 +55,20 @@ pub struct SourceDetails {
     /// What the stack follows.
     pub settings: FollowSettings,
     /// The name of the service that reads the files.
-    pub follower: String,
+    #[serde(rename = "Follower")]
+    pub git_sync_service: String,
     /// Empty: there is no webhook.
     #[serde(rename = "WebhookURL")]
     pub webhook_url: String,
     /// A rollback or removal by a user has paused the following.
     pub paused: bool,
     /// When a manager last asked the Git server.
-    pub looked_at: String,
+    #[serde(rename = "LookedAt")]
+    pub polled_at: String,
     /// Why that has failed. Empty: it has succeeded.
-    pub look_error: String,
-    /// The newest commit that a look has found.
+    #[serde(rename = "LookError")]
+    pub poll_error: String,
+    /// The newest commit that a poll has found.
     pub commit: String,
     /// The revision with the content of that commit; an earlier one if it changes nothing. Absent: there is none yet.
     pub revision: Option<u64>,
@@ -92,10 +95,10 @@ impl SourceDetails {
     }
 }
 
-/// What a follower has to do after a look. It has no `Debug`, because variables are often passwords.
+/// What a Git sync service has to do after a poll. It has no `Debug`, because variables are often passwords.
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct FollowerOrder {
+pub struct GitSyncOrder {
     /// The number of the attempt that is due. Absent: there is nothing to deploy.
     pub attempt: Option<u64>,
     /// The id of its commit.
@@ -104,7 +107,7 @@ pub struct FollowerOrder {
     pub variables: String,
     /// Which of its files count.
     pub settings: FollowSettings,
-    /// The time until the next look, in nanoseconds.
+    /// The time until the next poll, in nanoseconds.
     pub pause: u64,
 }
 
@@ -119,7 +122,7 @@ pub struct SourceFilesQuery {
 /// The body of `POST /stacks/{name}/source/refusal`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct FollowerRefusal {
+pub struct GitSyncRefusal {
     /// The number of the attempt.
     pub attempt: u64,
     /// Why it has got no revision.

@@ -118,7 +118,7 @@ pub struct DeployRequest {
     /// The id of the Git commit of the document's files, with `-dirty` if they differ from it. Empty: not known.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub commit: String,
-    /// For the follower of a repository: the number of the attempt that the document is for.
+    /// For the Git sync service of a repository: the number of the attempt that the document is for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub attempt: Option<u64>,
     /// Without this, a request that would remove something only returns its plan.
@@ -300,10 +300,11 @@ pub struct RevisionDetails {
     pub restores: Option<u64>,
     /// For a rollback by the managers: the revision that has failed.
     pub undoes: Option<u64>,
-    /// Until when a failure counts against the deployed revision. Absent: it is not watched any more.
+    /// Until when a failure counts against the deployed revision. Absent: its monitoring period is over.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub watched_until: Option<String>,
-    /// It was deployed, and has failed while it was watched.
+    #[serde(rename = "WatchedUntil")]
+    pub monitored_until: Option<String>,
+    /// It was deployed, and failed during its monitoring period.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub failed_late: bool,
     /// Why the deployment has failed or was replaced.

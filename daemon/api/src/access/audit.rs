@@ -12,12 +12,12 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use skep_common::text;
-use skep_plan::access::{Permit, Right};
 use skep_proto::v1::{AuditEntries, AuditEntry, ObjectKind, Rights};
 use tokio::sync::Notify;
+use skep_admission::access::{Permit, Right};
 
 use super::limited::resolve;
-use crate::facilities::Authority;
+use crate::backends::Authority;
 use crate::protocol::caller::{Caller, ClientOrigin};
 use crate::protocol::clock;
 use crate::protocol::query::parameter;
@@ -67,12 +67,12 @@ impl AuditLog {
         let is_wanted = caller.is_some()
             && match access {
                 None | Some(Access::Read(_) | Access::Logs(_) | Access::ExecAndFiles(On::Process)) => false,
-                // The looks of a follower would fill the log. Its builds and deployments are recorded.
-                Some(Access::Following) => caller.is_some_and(|it| it.permit().is_none()),
+                // The polls of a Git sync service would fill the log. Its builds and deployments are recorded.
+                Some(Access::Following) => caller.is_some_and(|caller| caller.permit().is_none()),
                 Some(Access::ExecAndFiles(On::Container)) => true,
                 // Those that read return keys and files.
                 Some(Access::Administration | Access::ExecAndFiles(_))
-                    if caller.is_some_and(|it| it.proof.is_some()) =>
+                    if caller.is_some_and(|caller| caller.proof.is_some()) =>
                 {
                     true
                 }
@@ -102,7 +102,7 @@ impl AuditLog {
             let as_service = |all: &Permit| all.resolve(ObjectKind::Service, &target.name, Right::View).ok();
             let is_container = target.route.access.needs().1 == On::Container;
             let find = |all: Permit| {
-                let service = || as_service(&all).filter(|it| is_container && it.name == target.name);
+                let service = || as_service(&all).filter(|resolved| is_container && resolved.name == target.name);
                 resolve(&all, target, Right::View).ok().flatten().or_else(service)
             };
             match all.and_then(find) {

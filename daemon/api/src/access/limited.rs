@@ -13,15 +13,15 @@ use bollard_stubs::models::ExecConfig;
 use http::{Method, Uri, header};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
-use skep_plan::access::tokens::Credential;
-use skep_plan::access::{Denial, Permit, Resolved, Right};
 use skep_proto::v1::ObjectKind;
 use tower::ServiceExt;
+use skep_admission::access::tokens::Credential;
+use skep_admission::access::{Denial, Permit, Resolved, Right};
 
 use super::filter;
 use crate::ApiError;
 use crate::containers::ListQuery;
-use crate::facilities::Authority;
+use crate::backends::Authority;
 use crate::protocol::body::{self, JsonBody};
 use crate::protocol::caller::Caller;
 use crate::protocol::params::Params;
@@ -86,7 +86,7 @@ impl Limiter {
             Forwarding::Container(Reply::ContainerDetails, _) => {
                 filter::container(
                     permit,
-                    resolve(permit, &target, Right::View).ok().flatten().and_then(|it| it.stack),
+                    resolve(permit, &target, Right::View).ok().flatten().and_then(|resolved| resolved.stack),
                     response,
                 )
                 .await
@@ -99,7 +99,7 @@ impl Limiter {
     /// Checks the right and the object of a request. Returns the URI with which it goes on.
     fn admit(&self, caller: &Caller, permit: &Permit, target: &Target, uri: &Uri) -> Result<Uri, ApiError> {
         let (right, on) = target.route.access.needs();
-        if target.route.access == Access::Following && caller.is_follower_of(&target.name) {
+        if target.route.access == Access::Following && caller.is_git_sync_of(&target.name) {
             return Ok(uri.clone());
         }
         match on {

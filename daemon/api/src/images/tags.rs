@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use skep_image::Reference;
-use skep_plan::access::Permit;
-use skep_plan::tags::{LookFailure, TagQuery};
 use skep_registry::{Credentials, Error};
+use skep_domain::tags::{PollFailure, TagQuery};
+use skep_admission::access::Permit;
 
 use super::Images;
 use crate::access::admission;
@@ -14,19 +14,19 @@ use crate::access::admission;
 const DEFAULT_PAUSE: Duration = Duration::from_mins(15);
 
 impl Images {
-    /// The digest of a tag in its registry. With a `permit`, the look reaches only what a request of that token would.
+    /// The digest of a tag in its registry. With a `permit`, the poll reaches only what a request of that token would.
     ///
     /// # Errors
     /// The token may not use the image, or the registry names no digest.
-    pub async fn tag_digest(&self, query: &TagQuery, permit: Option<&Permit>) -> Result<String, LookFailure> {
+    pub async fn tag_digest(&self, query: &TagQuery, permit: Option<&Permit>) -> Result<String, PollFailure> {
         let images = self.limited_by(permit);
         if let Some(permit) = permit {
-            // The look itself is the confirmation by the registry.
+            // The poll itself is the confirmation by the registry.
             let (stack, confirm) = (query.token_stack.as_deref().unwrap_or_default(), std::future::ready(Ok(())));
-            admission::image(permit, &images, stack, &query.image, confirm).await.map_err(LookFailure::because)?;
+            admission::image(permit, &images, stack, &query.image, confirm).await.map_err(PollFailure::because)?;
         }
-        let name = Reference::parse(&query.image).map_err(LookFailure::because)?;
-        let credentials = Credentials::from_header(&query.auth).map_err(LookFailure::because)?;
+        let name = Reference::parse(&query.image).map_err(PollFailure::because)?;
+        let credentials = Credentials::from_header(&query.auth).map_err(PollFailure::because)?;
         let found = images.registries.tag_digest(&name, &credentials).await;
         found.map(|digest| digest.to_string()).map_err(|error| {
             let pause = match &error {
@@ -34,7 +34,7 @@ impl Images {
                 Error::Status { after, .. } => *after,
                 _ => None,
             };
-            LookFailure { error: error.to_string(), pause }
+            PollFailure { error: error.to_string(), pause }
         })
     }
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use skep_common::text;
-use skep_plan::access::tokens::{Credential, Principal};
-use skep_plan::access::{Permit, is_unlimited};
 use skep_proto::id::OwnedTaskId;
 use skep_proto::v1::AuditEntry;
+use skep_admission::access::tokens::{Credential, Principal};
+use skep_admission::access::{Permit, is_unlimited};
 
 /// The most characters of a name in the audit log.
 const MAX_NAME: usize = 100;
@@ -76,8 +76,8 @@ impl Caller {
     }
 
     /// Whether the caller is the service that reads the repository of a stack.
-    pub(crate) fn is_follower_of(&self, stack: &str) -> bool {
-        self.proof.as_deref().is_some_and(|(_, principal)| principal.is_follower_of(stack))
+    pub(crate) fn is_git_sync_of(&self, stack: &str) -> bool {
+        self.proof.as_deref().is_some_and(|(_, principal)| principal.is_git_sync_of(stack))
     }
 
     /// Whether the caller sees all stacks, and what belongs to none.

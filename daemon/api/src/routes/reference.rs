@@ -7,8 +7,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use skep_model::ErrorBody;
-use skep_plan::access::Right;
 use utoipa::OpenApi;
+use skep_admission::access::Right;
 
 use super::route::{Forwarding, Merged, On, Route};
 use super::table;
@@ -32,7 +32,7 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm
         nodes::forecast_drain,
         nodes::drain,
         nodes::reset_drain_order,
-        services::page::publish,
+        services::dashboard::publish,
         services::progress,
         services::history,
         services::runs,
@@ -47,7 +47,7 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm
         stacks::rollback,
         stacks::source::follow,
         stacks::source::unfollow,
-        stacks::source::look,
+        stacks::source::poll,
         stacks::source::files,
         stacks::source::refuse,
         swarm::settings,
@@ -74,10 +74,10 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm
         swarm::notifications::remove,
         swarm::notifications::test,
         system::certificate::inspect,
-        system::figures::metrics,
-        system::figures::history,
-        system::program::facts,
-        system::program::replace,
+        system::metrics::metrics,
+        system::metrics::history,
+        system::binary::facts,
+        system::binary::replace,
         system::usage::usage,
         volumes::backups::back_up,
         volumes::backups::remove_plan,
@@ -98,7 +98,7 @@ fn method(route: &Route) -> String {
 
 fn access(route: &Route) -> &'static str {
     match route.access.needs() {
-        _ if route.access == super::route::Access::Following => "admin, all stacks; the follower",
+        _ if route.access == super::route::Access::Following => "admin, all stacks; Git sync",
         (_, On::Machine) => "admin, all stacks",
         (Right::View, On::AllStacks) => "view, all stacks",
         (Right::View, _) => "view",

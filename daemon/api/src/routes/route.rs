@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::handler::Handler;
 use axum::routing::{self, MethodRouter};
 use http::Method;
-use skep_plan::access::Right;
+use skep_admission::access::Right;
 
 /// A route without its handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,11 +60,11 @@ pub(crate) enum Access {
     ExecAndFiles(On),
     /// Creates, changes or removes objects.
     Change(On),
-    /// Reads the swarm's keys and tokens, or changes its members, its settings or the program of a node.
+    /// Reads the swarm's keys and tokens, or changes its members, its settings or the binary of a node.
     Administration,
     /// Manages tokens, or reads the audit log.
     Delegation,
-    /// Like `Administration`, and the follower of the stack in the path may use it too.
+    /// Like `Administration`, and the Git sync service of the stack in the path may use it too.
     Following,
 }
 

@@ -20,15 +20,15 @@ use super::route::Verb::{Any, Delete, Get, Head, Post, Put};
 use super::route::{On, Row, docker, skep};
 use crate::access::handlers as access;
 use crate::containers::{archive, attach, exec, lifecycle, logs, port_forward, stats, top};
-use crate::facilities::NodeInfo;
+use crate::backends::NodeInfo;
 use crate::images::{commit, registries};
 use crate::secrets_configs::{configs, secrets};
 use crate::services::host_names;
 use crate::swarm::{backup, changes, conditions, import, notifications, recovery};
-use crate::system::{certificate, figures, info, ping, program, unsupported, usage, version};
+use crate::system::{certificate, metrics, info, ping, binary, unsupported, usage, version};
 use crate::volumes::backups;
 use crate::{
-    EventHub, Figures, Program, build, buildkit, containers, events, images, networks, nodes, services, stacks, swarm,
+    EventHub, MetricsState, Binary, build, buildkit, containers, events, images, networks, nodes, services, stacks, swarm,
     system, tasks, volumes,
 };
 
@@ -44,10 +44,10 @@ pub(super) fn events() -> Vec<Row<(Arc<EventHub>, CancellationToken)>> {
     vec![docker(Get, "/events", events::events, Read(On::Listed), Merged(Events))]
 }
 
-pub(super) fn program() -> Vec<Row<Arc<dyn Program>>> {
+pub(super) fn binary() -> Vec<Row<Arc<dyn Binary>>> {
     vec![
-        skep(Get, "/program", program::facts, Read(On::AllStacks), Node(Json, Quick)),
-        skep(Post, "/program", program::replace, Administration, Node(Json, Client)),
+        skep(Get, "/program", binary::facts, Read(On::AllStacks), Node(Json, Quick)),
+        skep(Post, "/program", binary::replace, Administration, Node(Json, Client)),
     ]
 }
 
@@ -62,10 +62,10 @@ pub(super) fn recovery() -> Vec<Row<SharedContext<RecoveryContext>>> {
     ]
 }
 
-pub(super) fn figures() -> Vec<Row<Figures>> {
+pub(super) fn metrics() -> Vec<Row<MetricsState>> {
     vec![
-        skep(Get, "/metrics", figures::metrics, Read(On::AllStacks), Never),
-        skep(Get, "/history", figures::history, Read(On::Listed), Merged(History)),
+        skep(Get, "/metrics", metrics::metrics, Read(On::AllStacks), Never),
+        skep(Get, "/history", metrics::history, Read(On::Listed), Merged(History)),
     ]
 }
 
@@ -150,7 +150,7 @@ pub(super) fn swarm() -> Vec<Row<SharedContext<SwarmContext>>> {
         skep(Post, "/stacks/{name}/rollback", stacks::rollback, Change(On::Stack), Never),
         skep(Post, "/stacks/{name}/source", stacks::source::follow, Administration, Never),
         skep(Delete, "/stacks/{name}/source", stacks::source::unfollow, Administration, Never),
-        skep(Post, "/stacks/{name}/source/look", stacks::source::look, Following, Never),
+        skep(Post, "/stacks/{name}/source/look", stacks::source::poll, Following, Never),
         skep(Post, "/stacks/{name}/source/refusal", stacks::source::refuse, Following, Never),
 
         docker(Get, "/tasks", tasks::list, Read(On::Swarm), Never),
@@ -254,7 +254,7 @@ pub(super) fn engine() -> Vec<Row<SharedContext<EngineContext>>> {
 
         docker(Get, "/system/df", system::usage, Read(On::Machine), Node(Json, Work)),
         skep(Get, "/usage", usage::usage, Read(On::Listed), Merged(Usage)),
-        skep(Post, "/page", services::page::publish, Administration, Never),
+        skep(Post, "/page", services::dashboard::publish, Administration, Never),
         skep(Post, "/swarm/import", import::import, Administration, Never),
     ]
 }
@@ -281,8 +281,8 @@ pub(super) fn all() -> Vec<super::route::Route> {
         routes(swarm()),
         routes(engine()),
         routes(recovery()),
-        routes(figures()),
-        routes(program()),
+        routes(metrics()),
+        routes(binary()),
         routes(unsupported()),
     ]
     .concat()

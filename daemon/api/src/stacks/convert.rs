@@ -36,9 +36,9 @@ pub(super) fn document_in(document: Document, services: Vec<v1::StackService>) -
     }
     Ok(v1::StackDocument {
         services,
-        networks: each(StackObjectKind::Network, networks, |it| Some(it.name.clone()), network::request_in)?,
-        secrets: each(StackObjectKind::Secret, secrets, |it| it.name.clone(), secret::secret_in)?,
-        configs: each(StackObjectKind::Config, configs, |it| it.name.clone(), secret::config_in)?,
+        networks: each(StackObjectKind::Network, networks, |network| Some(network.name.clone()), network::request_in)?,
+        secrets: each(StackObjectKind::Secret, secrets, |secret| secret.name.clone(), secret::secret_in)?,
+        configs: each(StackObjectKind::Config, configs, |config| config.name.clone(), secret::config_in)?,
         external_volumes,
     })
 }
@@ -143,15 +143,15 @@ pub(super) fn settings_out(settings: v1::SourceSettings) -> FollowSettings {
 fn source_out(source: &v1::StackSource) -> SourceDetails {
     let attempt = source.attempt();
     SourceDetails {
-        follower: skep_common::source::follower_name(&source.id),
+        git_sync_service: skep_common::source::git_sync_name(&source.id),
         webhook_url: match source.settings().webhook_host.as_str() {
             "" => String::new(),
             host => format!("https://{}", skep_common::source::webhook_address(host, &source.id)),
         },
         settings: settings_out(source.settings().clone()),
         paused: source.is_paused,
-        looked_at: rfc3339(source.looked_ns),
-        look_error: source.look_error.clone(),
+        polled_at: rfc3339(source.polled_ns),
+        poll_error: source.poll_error.clone(),
         commit: attempt.commit.clone(),
         revision: (attempt.revision != 0).then_some(attempt.revision),
         refusal: attempt.refusal.clone(),
@@ -178,7 +178,7 @@ fn revision_out(deployment: v1::StackDeployment) -> RevisionDetails {
         ended_at: (deployment.ended_ns != 0).then(|| rfc3339(deployment.ended_ns)),
         restores: number(deployment.restores),
         undoes: number(deployment.undoes),
-        watched_until: (deployment.watched_until_ns != 0).then(|| rfc3339(deployment.watched_until_ns)),
+        monitored_until: (deployment.monitored_until_ns != 0).then(|| rfc3339(deployment.monitored_until_ns)),
         failed_late: deployment.failed_late,
         cause: deployment.cause,
         failed_task_id: deployment.failed_task_id,

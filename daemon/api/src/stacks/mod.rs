@@ -19,7 +19,7 @@ use skep_proto::v1;
 use tonic::Request;
 
 use crate::access::admission;
-use crate::facilities::ImageResolver;
+use crate::backends::ImageResolver;
 use crate::protocol::body::{JsonBody, LargeJson, SortedJson};
 use crate::protocol::params::Path;
 use crate::protocol::warning::with_warning;
@@ -67,8 +67,8 @@ pub(crate) async fn deploy(
     LargeJson(body): LargeJson<DeployRequest>,
 ) -> Result<SortedJson<DeployAnswer>, ApiError> {
     let DeployRequest { mut document, prune, commit, attempt, confirmed, options } = body;
-    if attempt.is_some() && swarm.caller.permit().is_some() && !swarm.caller.is_follower_of(&name) {
-        let text = format!("access denied: only the follower of stack {name} may send an attempt; deploy without one");
+    if attempt.is_some() && swarm.caller.permit().is_some() && !swarm.caller.is_git_sync_of(&name) {
+        let text = format!("access denied: only the Git sync service of stack {name} may send an attempt; deploy without one");
         return Err(ApiError::new(StatusCode::FORBIDDEN, text));
     }
     let resolver = resolver.for_caller(swarm.caller.permit());

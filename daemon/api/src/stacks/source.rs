@@ -8,13 +8,13 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::{StatusCode, header};
 use skep_build::Repository;
-use skep_model::source::{FollowAnswer, FollowRequest, FollowerOrder, FollowerRefusal, SourceFilesQuery};
-use skep_plan::stack::source::is_open;
+use skep_model::source::{FollowAnswer, FollowRequest, GitSyncOrder, GitSyncRefusal, SourceFilesQuery};
 use skep_proto::v1::source_change::Kind;
 use skep_proto::v1::{
-    SourceAccess, SourceAccessRequest, SourceChange, SourceChangeResponse, SourceLook, SourceRefusal, SourceSettings,
+    SourceAccess, SourceAccessRequest, SourceChange, SourceChangeResponse, SourcePoll, SourceRefusal, SourceSettings,
 };
 use tokio::time::timeout;
+use skep_domain::source::is_open;
 
 use super::convert;
 use crate::build::builder::Builder;
@@ -28,7 +28,7 @@ use crate::{ApiError, Swarm};
 /// How long a Git server may take to name the commit of a branch, and to send its files.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECKOUT_TIMEOUT: Duration = Duration::from_mins(15);
-/// The most bytes of a commit's files. The manager and the follower store them, and no quota counts them.
+/// The most bytes of a commit's files. The manager and the Git sync service store them, and no quota counts them.
 const MAX_BYTES: u64 = 1 << 30;
 
 /// Lets a stack follow a repository, or ends a pause. The newest commit is then deployed, also if it has failed before.
@@ -45,12 +45,12 @@ pub(crate) async fn follow(
     JsonBody(FollowRequest { settings }): JsonBody<FollowRequest>,
 ) -> Result<SortedJson<FollowAnswer>, ApiError> {
     let access = access(&swarm, &stack, settings.map(convert::settings_in)).await?;
-    let look = look_at(&access).await;
-    if !look.error.is_empty() {
+    let poll = poll_repository(&access).await;
+    if !poll.error.is_empty() {
         let url = &access.source().settings().url;
-        return Err(ApiError::bad_request(format!("stack {stack} can't follow {url}: {}", look.error)));
+        return Err(ApiError::bad_request(format!("stack {stack} can't follow {url}: {}", poll.error)));
     }
-    Ok(SortedJson(FollowAnswer { webhook_secret: change(&swarm, &stack, Kind::Follow(look)).await?.webhook_secret }))
+    Ok(SortedJson(FollowAnswer { webhook_secret: change(&swarm, &stack, Kind::Follow(poll)).await?.webhook_secret }))
 }
 
 /// Ends the following. The stack stays as it is.
@@ -62,23 +62,23 @@ pub(crate) async fn unfollow(swarm: Swarm, Path(stack): Path) -> Result<StatusCo
     change(&swarm, &stack, Kind::End(true)).await.map(|_| StatusCode::NO_CONTENT)
 }
 
-/// Asks the Git server for the newest commit, stores the result, and tells the follower what to do.
+/// Asks the Git server for the newest commit, stores the result, and tells the Git sync service what to do.
 #[cfg_attr(test, utoipa::path(
-    post, path = "/stacks/{name}/source/look", operation_id = "StackSourceLook",
-    responses((status = 200, description = "The look is stored, also if it has failed.", body = FollowerOrder)),
+    post, path = "/stacks/{name}/source/look", operation_id = "StackSourcePoll",
+    responses((status = 200, description = "The poll is stored, also if it has failed.", body = GitSyncOrder)),
 ))]
-pub(crate) async fn look(swarm: Swarm, Path(stack): Path) -> Result<SortedJson<FollowerOrder>, ApiError> {
-    let swarm = for_follower(swarm);
+pub(crate) async fn poll(swarm: Swarm, Path(stack): Path) -> Result<SortedJson<GitSyncOrder>, ApiError> {
+    let swarm = for_git_sync(swarm);
     let access = access(&swarm, &stack, None).await?;
-    let look = look_at(&access).await;
-    let (commit, settings) = (look.commit.clone(), convert::settings_out(access.source().settings().clone()));
-    let SourceChangeResponse { due_attempt, pause_ns, .. } = change(&swarm, &stack, Kind::Look(look)).await?;
+    let poll = poll_repository(&access).await;
+    let (commit, settings) = (poll.commit.clone(), convert::settings_out(access.source().settings().clone()));
+    let SourceChangeResponse { due_attempt, pause_ns, .. } = change(&swarm, &stack, Kind::Poll(poll)).await?;
     let attempt = (due_attempt != 0).then_some(due_attempt);
     let variables = attempt.map(|_| access.variables).unwrap_or_default();
-    Ok(SortedJson(FollowerOrder { attempt, commit, variables, settings, pause: pause_ns.unsigned_abs() }))
+    Ok(SortedJson(GitSyncOrder { attempt, commit, variables, settings, pause: pause_ns.unsigned_abs() }))
 }
 
-/// Fetches the commit of an attempt for the follower.
+/// Fetches the commit of an attempt for the Git sync service.
 #[cfg_attr(test, utoipa::path(
     get, path = "/stacks/{name}/source/files", operation_id = "StackSourceFiles", params(SourceFilesQuery),
     responses((status = 200, description = "A tar archive with the files.")),
@@ -89,9 +89,9 @@ pub(crate) async fn files(
     Path(stack): Path,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let (access, SourceFilesQuery { attempt }) = (access(&for_follower(swarm), &stack, None).await?, params.read()?);
+    let (access, SourceFilesQuery { attempt }) = (access(&for_git_sync(swarm), &stack, None).await?, params.read()?);
     if !is_open(access.source(), attempt) {
-        return Err(ApiError::conflict(format!("stack {stack} does not wait for this commit any more")));
+        return Err(ApiError::conflict(format!("this commit is no longer pending for stack {stack}")));
     }
     let workspace = builder.workspace().await?;
     let (scratch, files, (branch, git_access)) = (workspace.directory()?, workspace.directory()?, remote(&access));
@@ -110,23 +110,23 @@ pub(crate) async fn files(
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(body)).into_response())
 }
 
-/// Stores why the follower has got no revision for a commit.
+/// Stores why the Git sync service has got no revision for a commit.
 #[cfg_attr(test, utoipa::path(
     post, path = "/stacks/{name}/source/refusal", operation_id = "StackSourceRefusal",
-    request_body = FollowerRefusal,
+    request_body = GitSyncRefusal,
     responses((status = 204, description = "It is stored, or the attempt is over.")),
 ))]
 pub(crate) async fn refuse(
     swarm: Swarm,
     Path(stack): Path,
-    JsonBody(FollowerRefusal { attempt, cause, is_final }): JsonBody<FollowerRefusal>,
+    JsonBody(GitSyncRefusal { attempt, cause, is_final }): JsonBody<GitSyncRefusal>,
 ) -> Result<StatusCode, ApiError> {
     let refusal = Kind::Refusal(SourceRefusal { attempt, cause, is_final });
-    change(&for_follower(swarm), &stack, refusal).await.map(|_| StatusCode::NO_CONTENT)
+    change(&for_git_sync(swarm), &stack, refusal).await.map(|_| StatusCode::NO_CONTENT)
 }
 
-/// The gate has admitted the caller as the follower of the stack. This manager acts for it with its own rights.
-fn for_follower(swarm: Swarm) -> Swarm {
+/// The gate has admitted the caller as the Git sync service of the stack. This manager acts for it with its own rights.
+fn for_git_sync(swarm: Swarm) -> Swarm {
     Swarm { caller: Caller::administrator(""), ..swarm }
 }
 
@@ -140,14 +140,14 @@ async fn change(swarm: &Swarm, stack: &str, kind: Kind) -> Result<SourceChangeRe
     Ok(swarm.retry_during_removal(|| control.change_source(swarm.authored_call(request.clone()))).await?.into_inner())
 }
 
-async fn look_at(access: &SourceAccess) -> SourceLook {
+async fn poll_repository(access: &SourceAccess) -> SourcePoll {
     let (branch, git_access) = remote(access);
     let found = match access.error.as_str() {
         "" => within(RESOLVE_TIMEOUT, git::resolve(&branch, git_access)).await,
         error => Err(skep_common::inline_hints(error)),
     };
     let (commit, error) = found.map_or_else(|error| (String::new(), error), |commit| (commit, String::new()));
-    SourceLook { settings: access.source().settings.clone(), commit, variables_id: access.variables_id.clone(), error }
+    SourcePoll { settings: access.source().settings.clone(), commit, variables_id: access.variables_id.clone(), error }
 }
 
 fn remote(access: &SourceAccess) -> (Repository, GitAccess) {
@@ -160,6 +160,6 @@ fn remote(access: &SourceAccess) -> (Repository, GitAccess) {
 
 /// A commit, or the text of an error.
 async fn within(limit: Duration, work: impl Future<Output = Result<String, git::Error>>) -> Result<String, String> {
-    let late = |_| format!("the server has not answered within {} s", limit.as_secs());
+    let late = |_| format!("the server did not respond within {} s", limit.as_secs());
     timeout(limit, work).await.map_err(late)?.map_err(|error| error.why.to_string())
 }

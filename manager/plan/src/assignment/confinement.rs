@@ -2,7 +2,7 @@
 //! addresses of the nodes. Only managers, which run builds, and nodes with such a task receive the addresses.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -10,10 +10,10 @@ use skep_proto::id::{NodeId, StackGrantsId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{Assignment, GrantKind, MachineAssignment, Node, PortConfig, StackGrants, StackPolicy, Task};
 use skep_state::State;
+use skep_domain::nodes::addresses;
+use skep_domain::routing::{record, self};
 
 use super::tasks;
-use crate::cluster::features::ISOLATION;
-use crate::routing::{self, record};
 
 fn grants(state: &State, task: &Task) -> Option<Arc<StackGrants>> {
     let Some(service) = state.service(task.service_id()) else {
@@ -49,19 +49,7 @@ pub(super) fn needs_machines(state: &State, node_id: &NodeId) -> bool {
     let has_task = || is_in_use(state) && tasks::assigned_tasks(state, node_id).any(|task| is_confined(state, task));
     state
         .node(node_id)
-        .is_some_and(|node| node.description().wire_version >= ISOLATION && (node.manager.is_some() || has_task()))
-}
-
-/// All known addresses of a node.
-pub(crate) fn addresses(node: &Node) -> BTreeSet<IpAddr> {
-    let description = node.description();
-    let texts = description.addresses.iter().chain([&description.data_path_address, &node.status().address]);
-    let advertised = node.manager.as_ref().and_then(|manager| manager.address.parse::<SocketAddr>().ok());
-    texts
-        .filter_map(|text| text.parse().ok())
-        .chain(advertised.map(|it| it.ip()))
-        .map(|it: IpAddr| it.to_canonical())
-        .collect()
+        .is_some_and(|node| node.manager.is_some() || has_task())
 }
 
 pub(super) fn machines(state: &State) -> impl Iterator<Item = Assignment> {
@@ -86,7 +74,7 @@ pub(super) fn machine(state: &State, node: &Node) -> Assignment {
 }
 
 /// Whether there are routers, and none gives the addresses of a node more than it gives a stranger.
-pub(super) fn is_stranger_to_routers(state: &State, node: &Node) -> bool {
+pub(super) fn is_untrusted_by_routers(state: &State, node: &Node) -> bool {
     let routed: Vec<_> = state.services().filter(|it| !it.removing).filter_map(|it| it.spec().http()).collect();
     let settings = record::stored(state);
     let proxies = settings.settings().router().trusted_proxies.iter().filter_map(|range| range.parse::<IpNet>().ok());

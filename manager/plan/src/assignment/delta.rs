@@ -9,13 +9,13 @@ use skep_proto::id::{Id, NetworkId, NodeId, OwnedNetworkId, OwnedNodeId, OwnedTa
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{Assignment, AssignmentKey, AssignmentKind, Node, Service, Task};
 use skep_state::{Difference, State};
+use skep_domain::routing::{record, self};
+use skep_domain::nodes::is_unreachable;
 
 use super::network::{self, Scope};
 use super::tasks::is_assigned;
 use super::{AssignmentSet, all_routes, confinement, is_small, labels_for_nodes};
 use crate::images::{copies, requests};
-use crate::nodes::is_unreachable;
-use crate::routing::{self, record};
 
 /// The changes of assignments between two states.
 #[derive(Debug, Default)]
@@ -161,12 +161,12 @@ fn must_be_sent(old: &Task, new: &Task) -> bool {
             status: _,
             wait: _,
             serving_ns: _,
-            proven: _,
-            unprepared: _,
-            flaw: _,
-            flawed_ns: _,
-            objection: _,
-            on_trial: _,
+            verified: _,
+            image_pull_failed: _,
+            failed_check: _,
+            failed_check_ns: _,
+            failure_reason: _,
+            is_canary: _,
             was_unhealthy: _,
             replaces: _,
             withdrawn: _,
@@ -235,7 +235,7 @@ impl Changes<'_> {
                 .flat_map(|it| &it.node_ids)
                 .map(|id| id.as_str().into()),
         );
-        self.nodes.extend(crate::volumes::affected_nodes(self.new, difference));
+        self.nodes.extend(skep_domain::volumes::affected_nodes(self.new, difference));
         for (old, new) in &difference.networks {
             if let (Some(old), Some(new)) = (old, new) {
                 let (before, after) = (network::network(old), network::network(new));
@@ -285,7 +285,7 @@ impl Changes<'_> {
                 self.nodes.insert(node_id.to_owned());
             }
         }
-        if old.into_iter().chain(new).any(|task| task.is_held()) {
+        if old.into_iter().chain(new).any(|task| task.is_prepared()) {
             self.nodes.insert(node_id.to_owned());
         }
         let has_files = || {

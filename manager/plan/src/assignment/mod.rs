@@ -13,6 +13,7 @@ mod delta;
 mod network;
 mod node;
 mod tasks;
+pub(crate) mod images;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,12 +26,11 @@ use skep_proto::v1::{
     TaskSpec,
 };
 use skep_state::State;
+use skep_domain::routing::{record, self};
+use skep_domain::defaults;
 
 use crate::cluster::rotation;
-use crate::defaults;
 use crate::images::{copies, requests};
-use crate::routing::{self, record};
-pub(crate) use confinement::addresses;
 pub use delta::Delta;
 pub use network::{Scope, encoded as encoded_network, items as network_items};
 pub use node::NodeAssignments;
@@ -80,7 +80,7 @@ fn own(
         moves: crate::moves::orders(state, node.id()),
         standby: crate::standby::orders(state, node.id()),
         data_path_port: defaults::data_path_port(state),
-        volumes: crate::volumes::claims(state, node.id()),
+        volumes: skep_domain::volumes::claims(state, node.id()),
         renew_certificate: outdated.map_or(0, |cluster| cluster.ca_version),
         image_requests: requests::of_node(state, node.id()),
         image_copies,
@@ -88,7 +88,7 @@ fn own(
         floating: routing::floating::of(state),
         autolock: node.manager.is_some() && state.cluster().is_some_and(|cluster| cluster.spec().auto_lock),
         stranger_to_routers: confinement::needs_machines(state, node.id())
-            && confinement::is_stranger_to_routers(state, node),
+            && confinement::is_untrusted_by_routers(state, node),
     };
     put(&mut set, AssignmentKind::Node, &node.id, Kind::Node(itself));
     let mut wanted: BTreeSet<OwnedNetworkId> = state.ingress().iter().map(|n| n.id().to_owned()).collect();
@@ -145,19 +145,19 @@ fn task_assignment(state: &State, task: &Task) -> Assignment {
     let (bound_ports, host_ports) = task.host_ports.iter().cloned().partition(PortConfig::is_bound);
     let mut spec = state.spec_of(task).map(Arc::unwrap_or_clone);
     if let Some((service, spec)) = service.as_ref().zip(spec.as_mut()) {
-        crate::access::restrict_volumes(state, service, spec);
+        skep_admission::access::restrict_volumes(state, service, spec);
     }
     let assigned = TaskAssignment {
         // These fields are for the managers, and their changes are not sent.
         task: Some(Task {
             host_ports,
             serving_ns: 0,
-            proven: false,
-            unprepared: false,
-            flaw: None,
-            flawed_ns: 0,
-            objection: None,
-            on_trial: false,
+            verified: false,
+            image_pull_failed: false,
+            failed_check: None,
+            failed_check_ns: 0,
+            failure_reason: None,
+            is_canary: false,
             withdrawn: false,
             replaces: None,
             ..task.clone()

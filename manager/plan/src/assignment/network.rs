@@ -9,9 +9,8 @@ use skep_proto::v1::{
     ServiceAssignment, ServiceEndpoint, Task, assignment::Kind,
 };
 use skep_state::{Owner, State};
-
-use crate::allocate::is_mesh;
-use crate::nodes::is_unreachable;
+use skep_domain::allocate::is_mesh;
+use skep_domain::nodes::is_unreachable;
 
 /// Maximum size in bytes of a part of a change, unless a single item is larger. Much less than the maximum message
 /// size.
@@ -172,14 +171,14 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
         address: attached.address.clone(),
         ipv6_address: attached.ipv6_address.clone(),
         ready,
-        standing: crate::proof::standing(task).into(),
+        traffic_state: skep_domain::verification::traffic_state(task).into(),
         http_port: task
             .http_port
             .filter(|_| is_ingress)
             .map(|port| if port == 0 { task.status().http_port } else { port }),
         http_listeners: task.http_listeners.clone().filter(|_| is_ingress),
-        // The predecessor of a held task may have the same name, and only that one answers.
-        hostname: hostname(state, task).filter(|_| !task.is_held() && !task.withdrawn).unwrap_or_default(),
+        // The predecessor of a prepared task may have the same name, and only that one answers.
+        hostname: hostname(state, task).filter(|_| !task.is_prepared() && !task.withdrawn).unwrap_or_default(),
     };
     // A one-off task counts as its service for the lists of callers, and nobody finds it.
     Some(Kind::Endpoint(match task.job.then(|| state.spec_of(task)?.one_off.clone()).flatten() {

@@ -11,9 +11,9 @@ use skep_proto::id::{ImageNameId, NodeId};
 use skep_proto::image;
 use skep_proto::v1::{ContainerSpec, NamedImage, NodeState};
 use skep_state::State;
+use skep_domain::rollout::Rollout;
+use skep_domain::nodes::node_state;
 
-use crate::nodes::node_state;
-use crate::rollout::Rollout;
 pub use usage::{references, used};
 
 /// The digits of an id or a digest that lists show.
@@ -21,7 +21,7 @@ const SHORT_DIGITS: usize = 12;
 const ALGORITHM: &str = "sha256:";
 
 /// The images that no prune may remove: the [`used`] ones, and those of slots that a rollout has not reached. Their
-/// restarts and held successors may have any earlier specification.
+/// restarts and prepared successors may have any earlier specification.
 pub fn protected(state: &State) -> BTreeSet<String> {
     let unfinished = state.services().filter(|service| Rollout::of(service) != Rollout::Done);
     let tasks = unfinished.flat_map(|service| state.tasks_of_service(service.id())).filter(|task| task.in_service());
@@ -38,19 +38,6 @@ pub fn without_registry(state: &State) -> Vec<(String, bool)> {
         }
     }
     found
-}
-
-/// Whether a node may get an image from other nodes. Managers may get all images. A worker gets those of its tasks,
-/// those of the tasks that a handover or a move is about to give it, and those of which it keeps a copy.
-pub fn may_get(state: &State, node_id: &NodeId, digest: &str) -> bool {
-    let has_digest = |container: &ContainerSpec| references(container).any(|reference| reference == digest);
-    let is_copy = |name: &String| name.split_once('@').is_some_and(|(_, of_copy)| of_copy == digest);
-    state.managers().any(|node| node.id() == node_id)
-        || state.tasks_of_node(node_id).filter_map(|task| state.spec_of(task)).any(|spec| has_digest(spec.container()))
-        || requests::of_node(state, node_id).iter().flat_map(|request| &request.images).any(has_digest)
-        || copies::of_node(state, node_id).iter().any(is_copy)
-        || crate::moves::needs_image(state, node_id, digest)
-        || crate::standby::needs_image(state, node_id, digest)
 }
 
 /// The host name of the node on which an image was built or loaded, if it is down and no other node keeps a copy. A

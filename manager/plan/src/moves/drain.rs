@@ -12,19 +12,20 @@ use skep_proto::v1::{
     Action, DrainForecast, MovePhase, Node, PlannedMove, Service, StrandedTask, Task, Volume, VolumeKind, VolumeMove,
 };
 use skep_state::State;
+use skep_domain::volumes::group::VolumeGroup;
+use skep_domain::volumes::moves::{MAX_MOVES, active};
+use skep_domain::volumes::move_error::MoveError;
+use skep_domain::services::slots::is_live;
+use skep_domain::volumes::{Mounters, VolumeAffinity, self};
+use skep_domain::nodes::node_name;
+use skep_domain::facts::taint;
 
-use super::MoveError;
-use super::group::VolumeGroup;
-use super::records::{MAX_MOVES, active, node_name};
 use super::request::{
-    current_standby, for_group, is_being_emptied, new_record, put, require_usable, running_move, with_storage,
+    current_standby, for_group, is_evacuating_volumes, new_record, put, require_usable, running_move, with_storage,
 };
 use super::views::shortfall;
-use crate::facts::taint;
 use crate::orchestrate::settle::drain_waits_until;
-use crate::orchestrate::slots::is_live;
 use crate::schedule::Vacancies;
-use crate::volumes::{self, Mounters, Site};
 
 /// The most stranded tasks, and services that lack tasks, in one answer.
 const MAX_LISTED: usize = 1000;
@@ -91,8 +92,8 @@ impl<'a> DrainPlan<'a> {
             plan.add_volume(&mounters, volume, now);
         }
         let waits_for_node = |task: &&Arc<Task>| {
-            let site = Site::of_task(state, &mounters, task, &mut Default::default());
-            matches!(site, Site::Node(id, _) if id == node.id())
+            let affinity = VolumeAffinity::of_task(state, &mounters, task, &mut Default::default());
+            matches!(affinity, VolumeAffinity::Node(id, _) if id == node.id())
         };
         let tasks = state.tasks_of_node(node.id()).chain(state.pending_tasks().filter(waits_for_node));
         let (jobs, tasks): (Vec<_>, Vec<_>) =
@@ -172,7 +173,7 @@ impl<'a> DrainPlan<'a> {
             taint(state, other.id()).is_none() && has_space(other) && copies.all(|copy| copy.size_bytes == Some(0))
         };
         let can_receive = |other: &Node| {
-            stays(other, node, others) && !is_being_emptied(state, other) && require_usable(state, other).is_ok()
+            stays(other, node, others) && !is_evacuating_volumes(state, other) && require_usable(state, other).is_ok()
         };
         let slots = group.slots();
         let standby_id = current_standby(state, group).map(|standby| &standby.node_id);

@@ -8,10 +8,11 @@ use skep_proto::v1::{
     ContainerSpec, MoveOrder, MoveOrders, MovePhase, MovedVolume, NodeFacts, Task, Volume, VolumeMove,
 };
 use skep_state::{Difference, State};
+use skep_domain::volumes::moves::{ActiveMove, active};
+use skep_domain::verification::is_available;
+use skep_domain::volumes;
 
-use super::records::{ActiveMove, active};
-use crate::proof::is_available;
-use crate::{orchestrate, volumes};
+use crate::slot_spec;
 
 /// The orders of a node. `None`: it has none.
 pub fn orders(state: &State, node_id: &NodeId) -> Option<MoveOrders> {
@@ -86,7 +87,7 @@ fn images(state: &State, running: &ActiveMove<'_>) -> Vec<ContainerSpec> {
 /// The images of the successors of some tasks.
 pub(crate) fn next_images(state: &State, users: Vec<&Arc<Task>>) -> Vec<ContainerSpec> {
     let mut images = Vec::new();
-    for spec in users.into_iter().flat_map(|task| orchestrate::target::next_specs(state, task)) {
+    for spec in users.into_iter().flat_map(|task| slot_spec::next_specs(state, task)) {
         for image in skep_proto::image::all(spec.container()) {
             if !images.contains(&image) {
                 images.push(image);

@@ -14,15 +14,14 @@ use skep_proto::id::{NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, MovePhase, Node, NodeState, Volume, VolumeKind, VolumeMove};
 use skep_state::State;
+use skep_domain::volumes::group::{VolumeGroup, locate};
+use skep_domain::volumes::move_error::MoveError;
+use skep_domain::volumes::pair::Pair;
+use skep_domain::volumes::{Mounters, needs_recovery, self, utc};
+use skep_domain::nodes::{node_name, node_state};
 
-use super::error::MoveError;
-use super::group::{VolumeGroup, locate};
-use super::records::node_name;
 use super::request::{MoveMode, needs_subvolume, put, require_usable, start};
-use crate::nodes::node_state;
 use crate::schedule::{NoVacancy, Vacancies};
-use crate::standby::Pair;
-use crate::volumes::{self, Mounters, needs_recovery, utc};
 
 /// Where the content of a copy is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -222,9 +221,9 @@ impl<'a> LostVolumes<'a> {
                 _ => {}
             }
         }
-        let mut owners = self.volumes.iter().filter_map(|volume| state.node(volume.node_id()));
-        warnings.extend(owners.find(|owner| node_state(owner) == NodeState::Down).map(|owner| {
-            format!("if node {} is only cut off, its tasks may still write to their copy; switch it off", owner.name())
+        let mut primaries = self.volumes.iter().filter_map(|volume| state.node(volume.node_id()));
+        warnings.extend(primaries.find(|primary| node_state(primary) == NodeState::Down).map(|primary| {
+            format!("if node {} is only cut off, its tasks may still write to their copy; switch it off", primary.name())
         }));
         let group = VolumeGroup::exactly(state, &Mounters::new(state), &Vec::from_iter(copies.keys().cloned()));
         let to_subvolume = needs_subvolume(state, &group, &node.id);
@@ -323,11 +322,11 @@ fn last_snapshot(volume: &Volume, repository: &RepositoryContent) -> Option<Cand
     }
     let moved_ns = volume.last_move.as_ref().map_or(0, |last| last.checked_ns);
     // A former node may go on to back up the copy that was given up.
-    let is_of_owner = |copy: &CandidateCopy| {
+    let is_of_primary = |copy: &CandidateCopy| {
         copy.content_ns <= moved_ns
             || matches!(&copy.source, CopySource::Backup { host, .. } if *host == volume.hostname)
     };
-    repository.snapshots.iter().rfind(|copy| is_of_owner(copy)).cloned()
+    repository.snapshots.iter().rfind(|copy| is_of_primary(copy)).cloned()
 }
 
 /// Compares the chosen copy with the backups that the managers know. Fails if a newer one can't be read or is gone.
@@ -389,10 +388,10 @@ fn newest(
     let best = backups.chain(usable.iter().cloned()).max_by_key(|copy| copy.content_ns);
     let is_newer = |ns: i64| best.as_ref().is_none_or(|best| ns > best.content_ns);
     let unrecorded = check_backups(state, volume, repositories, is_newer, warnings)?;
-    let unproven = volumes::keepers(state, name).map(|(node, at_ns)| (node.id.clone(), at_ns));
-    let unproven =
-        unproven.chain(volumes::copies(state, name).into_iter().map(|(node, it)| (node.id.clone(), it.changed_ns)));
-    let others = unproven.chain(away.iter().filter_map(|copy| Some((copy.node_id()?.to_owned(), copy.content_ns))));
+    let unconfirmed = volumes::retaining_nodes(state, name).map(|(node, at_ns)| (node.id.clone(), at_ns));
+    let unconfirmed =
+        unconfirmed.chain(volumes::copies(state, name).into_iter().map(|(node, it)| (node.id.clone(), it.changed_ns)));
+    let others = unconfirmed.chain(away.iter().filter_map(|copy| Some((copy.node_id()?.to_owned(), copy.content_ns))));
     let is_other = |id: &str| id != volume.node_id && usable.iter().all(|copy| copy.node_id() != Some(id));
     let other = others.filter(|(id, at_ns)| is_other(id) && is_newer(*at_ns)).max_by_key(|(_, at_ns)| *at_ns);
     let other = other.map(|(id, at_ns)| {
@@ -415,17 +414,17 @@ fn newest(
 }
 
 fn has_data_as(state: &State, node: &Node, name: &str) -> bool {
-    volumes::copy_on(state, &node.id, name).is_some() || volumes::kept_on(state, &node.id, name).is_some()
+    volumes::copy_on(state, &node.id, name).is_some() || volumes::retained_on(state, &node.id, name).is_some()
 }
 
 /// The copies on nodes to which the managers have given the data.
 fn on_nodes(state: &State, volume: &Volume) -> Vec<CandidateCopy> {
     let earlier = |node_id: &String, until_ns: i64| {
-        // An adoption prefers the volume to a kept copy.
+        // An adoption prefers the volume to a retained copy.
         let at_ns = match volumes::copy_on(state, node_id, &volume.id) {
-            Some(copy) if copy.stamp?.identity == volume.stamp?.identity => copy.changed_ns,
+            Some(copy) if copy.data_version?.identity == volume.data_version?.identity => copy.changed_ns,
             Some(_) => return None,
-            None => volumes::kept_on(state, node_id, &volume.id)?,
+            None => volumes::retained_on(state, node_id, &volume.id)?,
         };
         Some(CandidateCopy { source: CopySource::Earlier(node_id.clone()), content_ns: at_ns.min(until_ns) })
     };

@@ -1,19 +1,19 @@
 //! Starts and cancels moves. Everything that the managers can know is checked before anything changes.
 
-use skep_proto::formats::STANDBY;
 use skep_proto::id::{NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, MovePhase, Node, Standby, Volume, VolumeMove};
 use skep_state::State;
+use skep_domain::volumes::eligibility::require_eligible;
+use skep_domain::volumes::group::{VolumeGroup, locate};
+use skep_domain::volumes::moves::{ActiveMove, MAX_MOVES, absence, active, with_record};
+use skep_domain::volumes::move_error::MoveError;
+use skep_domain::volumes::pair::{Pair, failover_of, unsupported_reason};
+use skep_domain::volumes::{Consumer, Mounters, self};
+use skep_domain::nodes::{node_name, node_state};
+use skep_domain::verification::is_available;
 
-use super::error::MoveError;
-use super::group::{VolumeGroup, locate};
-use super::records::{ActiveMove, MAX_MOVES, absence, active, node_name, with_record};
-use crate::nodes::node_state;
-use crate::proof::is_available;
 use crate::schedule::{NoVacancy, Vacancies};
-use crate::standby::{Pair, failover_of, require_eligible, unsupported_reason};
-use crate::volumes::{self, Consumer, Mounters};
 
 /// Where the target of a move gets the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub fn start(
         }
     }
     require_usable(state, target)?;
-    if is_being_emptied(state, target) {
+    if is_evacuating_volumes(state, target) {
         return Err(MoveError::TargetAway { node: target.name().to_owned(), absence: "is being drained" });
     }
     let mounters = Mounters::new(state);
@@ -86,7 +86,7 @@ pub fn start(
 }
 
 /// Whether volumes are leaving a node that is drained afterwards.
-pub(super) fn is_being_emptied(state: &State, node: &Node) -> bool {
+pub(super) fn is_evacuating_volumes(state: &State, node: &Node) -> bool {
     active(state)
         .values()
         .any(|running| running.record.source_node_id == node.id && !running.record.drain_id.is_empty())
@@ -106,7 +106,7 @@ fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveE
     if standby_on(state, name, &target.id).is_some() {
         return Err(MoveError::OnlyStandby { volume, node });
     }
-    if let Some(at_ns) = volumes::kept_on(state, &target.id, name) {
+    if let Some(at_ns) = volumes::retained_on(state, &target.id, name) {
         let time = volumes::utc(at_ns);
         return Err(match volumes::copy_on(state, &target.id, name) {
             Some(_) => MoveError::TwoCopies { volume, node, time },
@@ -114,9 +114,9 @@ fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveE
         });
     }
     if volumes::copy_on(state, &target.id, name).is_some_and(|copy| copy.size_bytes == Some(0))
-        && let Some((keeper, _)) = volumes::keepers(state, name).next()
+        && let Some((retaining_node, _)) = volumes::retaining_nodes(state, name).next()
     {
-        return Err(MoveError::Empty { volume, keeper: keeper.name().to_owned(), node });
+        return Err(MoveError::Empty { volume, retaining_node: retaining_node.name().to_owned(), node });
     }
     let stored = state.volume(VolumeId::new(name)).filter(|stored| volumes::mismatch(state, stored).is_none());
     let stored =
@@ -124,7 +124,7 @@ fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveE
     match stored.and_then(|stored| state.node(stored.node_id())) {
         None => Ok(()),
         Some(_) if volumes::copy_on(state, &target.id, name).is_none() => Err(MoveError::NoCopy { volume, node }),
-        Some(owner) => Err(MoveError::Owned { volume, owner: owner.name().to_owned(), node }),
+        Some(primary) => Err(MoveError::Owned { volume, primary: primary.name().to_owned(), node }),
     }
 }
 
@@ -171,9 +171,8 @@ pub(super) fn with_storage(state: &State, group: &VolumeGroup, record: VolumeMov
 
 /// Whether a node is to store a group where it can take snapshots.
 pub(super) fn needs_subvolume(state: &State, group: &VolumeGroup, node_id: &str) -> bool {
-    state.knows(STANDBY)
-        && failover_of(group.volumes.values()).is_some()
-        && group.slots().iter().all(|(service, _)| require_eligible(state, Consumer::of(service)).is_ok())
+    failover_of(group.volumes.values()).is_some()
+        && group.slots().iter().all(|(service, _)| require_eligible(Consumer::of(service)).is_ok())
         && state.node(NodeId::new(node_id)).is_some_and(|node| unsupported_reason(state, &node).is_none())
 }
 
@@ -209,7 +208,7 @@ fn adoption(
         volume
     } else {
         let target_id = &record.target_node_id;
-        match (volumes::copy_on(state, target_id, name), volumes::kept_on(state, target_id, name)) {
+        match (volumes::copy_on(state, target_id, name), volumes::retained_on(state, target_id, name)) {
             (Some(copy), _) if copy.shared => return Err(MoveError::Shared(name.to_owned())),
             (None, None) => {
                 return Err(MoveError::NoCopy { volume: name.to_owned(), node: node_name(state, target_id) });

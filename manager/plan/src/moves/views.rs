@@ -8,15 +8,16 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{MovePhase, Service, Shortfall, Task, VolumeMove, VolumeMoveView};
 use skep_state::State;
+use skep_domain::volumes::group::VolumeGroup;
+use skep_domain::volumes::moves::{absence, report};
+use skep_domain::volumes::Mounters;
+use skep_domain::nodes::{is_lost, node_name, node_state};
+use skep_domain::verification;
 
-use super::group::VolumeGroup;
-use super::records::{absence, node_name, report};
 use super::request::running_move;
-use crate::nodes::{is_lost, node_state};
 use crate::orchestrate::restart;
 use crate::progress::change;
-use crate::volumes::Mounters;
-use crate::{progress, proof};
+use crate::progress;
 
 /// How long clients wait for the target to confirm the switch.
 const SWITCH_TIMEOUT: Duration = Duration::from_mins(1);
@@ -69,8 +70,8 @@ pub fn view_at(state: &State, record: VolumeMove, now: UnixTime) -> VolumeMoveVi
     }
 }
 
-/// What a replicated service lacks. `None`: each replica has a proven task, whatever its specification, or one that has
-/// succeeded.
+/// What a replicated service lacks. `None`: each replica has a verified task, whatever its specification, or one that
+/// has succeeded.
 pub(super) fn shortfall(state: &State, service: &Service, now: UnixTime) -> Option<Shortfall> {
     shortfall_in(state, service, None, service.meta().updated_at(), now)
 }
@@ -96,7 +97,7 @@ fn shortfall_in(
         if task.meta().created_ns > known.meta().created_ns {
             *known = task;
         }
-        if proof::serves(task) && proof::is_proven(task) && !is_lost(state, task) {
+        if verification::serves(task) && verification::is_verified(task) && !is_lost(state, task) {
             served.insert(task.slot);
         }
     }

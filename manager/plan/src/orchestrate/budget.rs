@@ -1,22 +1,22 @@
 //! Limits how many slots of a service are replaced at a time, for all causes together.
 //!
 //! A slot takes a share when its task gets a successor, and also when it loses its task. It returns the share when its
-//! new task is *accepted*. The first task with a new specification is accepted when it is proven, so that a bad version
-//! reaches no further slot. The others are accepted as soon as they serve.
+//! new task is *accepted*. The first task with a new specification is accepted when it is verified, so that a bad
+//! version reaches no further slot. The others are accepted as soon as they serve.
 
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, ReplacementCause, ReplacementOrder, Task, Wait};
+use skep_domain::services::slots::{Slot, SlotState, Slots};
+use skep_domain::services::target::Target;
+use skep_domain::rollout::{Rollout, self};
+use skep_domain::verification::{Verification, is_available, self};
+use skep_domain::nodes::is_lost;
 
 use super::restart;
-use super::slots::{Slot, SlotState, Slots};
-use super::target::Target;
-use crate::nodes::is_lost;
-use crate::proof::{self, Proof, is_available};
-use crate::rollout::{self, Rollout};
 
-/// How long other slots wait for a task that is neither on trial nor ready. A drain must not wait for ever.
+/// How long other slots wait for a task that is neither being verified nor ready. A drain must not wait for ever.
 const DOWN_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// What a slot takes from the budget.
@@ -25,10 +25,10 @@ enum Share {
     None,
     /// Its task serves, and the successor has no node. That holds up no other slot.
     Blocked,
-    /// Its task serves, and the successor is held.
+    /// Its task serves, and the successor is prepared, but not started.
     Preparing,
     /// Its new task is not accepted yet.
-    Trial,
+    Verifying,
     /// It does not serve, and is expected to do so again.
     Down,
 }
@@ -39,12 +39,12 @@ pub(super) struct SlotBudget {
     limit: u64,
     blocked: u64,
     preparing: u64,
-    trial: u64,
+    verifying: u64,
     down: u64,
-    /// A task with the current specification is proven.
-    pub(super) is_spec_proven: bool,
+    /// A task with the current specification is verified.
+    pub(super) is_spec_verified: bool,
     /// A rollout has no such task yet, and another one works. So a new task has to be as good as that one.
-    pub(super) is_trial: bool,
+    pub(super) is_canary_phase: bool,
     /// When a slot returns its share without a change of its tasks.
     pub(super) next_change: Option<UnixTime>,
 }
@@ -53,24 +53,23 @@ impl SlotBudget {
     pub(super) fn of(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Self {
         let tasks = || slots.values().flat_map(|slot| [slot.current, slot.successor]).flatten();
         let config = rollout::config(target.service);
-        let is_spec_proven = tasks().any(|task| proof::is_proven(task) && !target.is_outdated(task));
-        let is_trial = !is_spec_proven
+        let is_spec_verified = tasks().any(|task| verification::is_verified(task) && !target.is_outdated(task));
+        let is_canary_phase = !is_spec_verified
             && Rollout::of(target.service) != Rollout::Done
             && config.failure_action() != FailureAction::Continue
-            && target.state.has_successors()
-            && tasks().any(|task| is_available(target.state, task) && !task.is_flawed());
+            && tasks().any(|task| is_available(target.state, task) && !task.has_failed_check());
         let limit = match config.parallelism {
-            _ if is_trial && target.state.settings(target.service).has_automatic_updates => 1,
+            _ if is_canary_phase && target.state.settings(target.service).has_automatic_updates => 1,
             0 => u64::MAX,
             parallelism => parallelism,
         };
-        let mut budget = Self { limit, is_spec_proven, is_trial, ..Self::default() };
+        let mut budget = Self { limit, is_spec_verified, is_canary_phase, ..Self::default() };
         for slot in slots.values() {
             match budget.share(target, slot, now) {
                 Share::None => {}
                 Share::Blocked => budget.blocked += 1,
                 Share::Preparing => budget.preparing += 1,
-                Share::Trial => budget.trial += 1,
+                Share::Verifying => budget.verifying += 1,
                 Share::Down => budget.down += 1,
             }
         }
@@ -82,17 +81,17 @@ impl SlotBudget {
         // A failed slot returns its share, because the failure ratio decides whether the rollout continues. It takes a
         // share again while a drain or restart gives it another task of the old version.
         let starts_old_version = slot.successor.or(slot.current).is_some_and(|task| {
-            task.spec_version != target.service.spec_version && (task.is_held() || !task.is_ready())
+            task.spec_version != target.service.spec_version && (task.is_prepared() || !task.is_ready())
         });
         if let Some((_, at)) = failure(target, slot, now).filter(|_| rollout != Rollout::Done && !starts_old_version) {
             return self.after_delay(target, at, now);
         }
         let is_new = |task: &Task| rollout.is_active() && !target.is_outdated(task);
-        if let Some(Proof::Starting(Some(deadline))) = slot.successor.or(slot.current).map(|it| proof::of(it, now)) {
+        if let Some(Verification::Starting(Some(deadline))) = slot.successor.or(slot.current).map(|it| verification::of(it, now)) {
             self.changes_at(deadline);
         }
         if let Some(until) =
-            slot.successor.or(slot.current).and_then(|task| proof::silence_deadline(target.state, target.service, task))
+            slot.successor.or(slot.current).and_then(|task| verification::silence_deadline(target.state, target.service, task))
         {
             if until <= now {
                 return Share::None;
@@ -104,20 +103,20 @@ impl SlotBudget {
                 Share::Down
             }
             (_, Some(new)) if new.is_blocked() => Share::Blocked,
-            (Some(old), Some(new)) if proof::is_in_crash_loop(new) && is_available(target.state, old) => Share::None,
-            (Some(old), Some(new)) if new.is_held() && is_available(target.state, old) => Share::Preparing,
-            (_, Some(_)) => Share::Trial,
+            (Some(old), Some(new)) if verification::is_in_crash_loop(new) && is_available(target.state, old) => Share::None,
+            (Some(old), Some(new)) if new.is_prepared() && is_available(target.state, old) => Share::Preparing,
+            (_, Some(_)) => Share::Verifying,
             // A task that waits for a move starts soon, so it keeps its share.
             (Some(task), None) if task.is_blocked() && task.wait() != Wait::Move => Share::None,
             (Some(task), None) if is_lost(target.state, task) => Share::None,
             (Some(task), None) if is_new(task) && self.accepts(task) => {
                 self.after_delay(target, task.serving_since(), now)
             }
-            (Some(task), None) if is_new(task) => Share::Trial,
+            (Some(task), None) if is_new(task) => Share::Verifying,
             (Some(task), None) if self.is_expected(target, task, now) => Share::Down,
             (Some(_), None) => Share::None,
             (None, None) if slot.state == SlotState::Done => Share::None,
-            (None, None) if slot.last().map_or(rollout.is_active(), is_new) => Share::Trial,
+            (None, None) if slot.last().map_or(rollout.is_active(), is_new) => Share::Verifying,
             (None, None) => Share::Down,
         }
     }
@@ -126,15 +125,15 @@ impl SlotBudget {
     fn is_expected(&mut self, target: &Target<'_>, task: &Task, now: UnixTime) -> bool {
         // A task that has replaced a working one is awaited, even if earlier successors have failed.
         let takes_over = task.replaces().worked && task.replaces().cause() != ReplacementCause::Restart;
-        !(task.is_ready() || (proof::is_in_crash_loop(task) && !takes_over) || is_lost(target.state, task))
+        !(task.is_ready() || (verification::is_in_crash_loop(task) && !takes_over) || is_lost(target.state, task))
             && self.until(task.meta().created_at() + DOWN_TIMEOUT, Share::Down, now) == Share::Down
     }
 
-    /// The share of a slot whose trial has ended at `since`.
+    /// The share of a slot whose verification ended at `since`.
     fn after_delay(&mut self, target: &Target<'_>, since: UnixTime, now: UnixTime) -> Share {
         match since < target.service.update_status().started_at() {
             true => Share::None,
-            false => self.until(since + rollout::config(target.service).delay(), Share::Trial, now),
+            false => self.until(since + rollout::config(target.service).delay(), Share::Verifying, now),
         }
     }
 
@@ -153,37 +152,38 @@ impl SlotBudget {
 
     /// Whether a task with the current specification has shown enough.
     pub(super) fn accepts(&self, task: &Task) -> bool {
-        self.is_spec_proven && proof::serves(task)
+        self.is_spec_verified && verification::serves(task)
     }
 
     /// Takes a share for the successor of a task that serves. Each blocked successor allows another one, so that few
     /// rounds show which slots can be replaced.
     pub(super) fn prepare(&mut self) -> bool {
-        let is_free = self.trial + self.preparing < self.limit.saturating_add(self.blocked);
+        let is_free = self.verifying + self.preparing < self.limit.saturating_add(self.blocked);
         self.preparing += u64::from(is_free);
         is_free
     }
 
-    /// Takes a share for the trial of a new task. With the order stop-first, a task that serves makes way for it.
-    pub(super) fn try_out(&mut self, order: ReplacementOrder) -> bool {
+    /// Takes a share for the verification of a new task. With the order stop-first, a task that serves makes way for
+    /// it.
+    pub(super) fn start_verifying(&mut self, order: ReplacementOrder) -> bool {
         let is_free = match order {
-            ReplacementOrder::StartFirst => self.trial < self.limit,
-            ReplacementOrder::StopFirst => self.trial + self.down < self.limit,
+            ReplacementOrder::StartFirst => self.verifying < self.limit,
+            ReplacementOrder::StopFirst => self.verifying + self.down < self.limit,
             // The user has asked that no replica is missing.
-            ReplacementOrder::Either => self.is_calm(),
+            ReplacementOrder::Either => self.all_slots_available(),
         };
-        self.trial += u64::from(is_free);
+        self.verifying += u64::from(is_free);
         is_free
     }
 
     /// Whether each slot serves that is expected to.
-    pub(super) fn is_calm(&self) -> bool {
-        self.trial + self.down == 0
+    pub(super) fn all_slots_available(&self) -> bool {
+        self.verifying + self.down == 0
     }
 
     /// Whether no replacement is under way that could leave room behind.
     pub(super) fn is_idle(&self) -> bool {
-        self.trial + self.preparing == 0
+        self.verifying + self.preparing == 0
     }
 }
 

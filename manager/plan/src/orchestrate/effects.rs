@@ -4,15 +4,15 @@ use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Replacement, ReplacementCause, Service, Task, TaskChange, TaskState};
 use skep_state::State;
+use skep_domain::services::slots::{Slot, SlotState};
+use skep_domain::round::draft::{Draft, PROVISIONAL, Reason};
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::allocate::{host_ports, self};
+use skep_domain::{rollout, verification};
 
 use super::intent::Intent;
 use super::restart;
-use super::slots::{Slot, SlotState};
-use crate::allocate::{self, host_ports};
 use crate::retire::deregistration;
-use crate::round::draft::{Draft, PROVISIONAL, Reason};
-use crate::round::slot_key::SlotKey;
-use crate::{proof, rollout};
 
 /// Generates unique ids.
 pub(crate) type Ids<'a> = dyn FnMut() -> OwnedTaskId + 'a;
@@ -27,14 +27,14 @@ pub(super) struct NewTask<'a> {
     pub(super) not_before: Option<UnixTime>,
 }
 
-/// Creates the next task of a slot. It is held if the slot has a task in service. `is_trial`: see
-/// `SlotBudget::is_trial`.
+/// Creates the next task of a slot. It is only prepared if the slot has a task in service. `is_canary_phase`: see
+/// `SlotBudget::is_canary_phase`.
 pub(super) fn create(
     draft: &mut Draft<'_>,
     service: &Service,
     slot: &mut Slot<'_>,
     new: NewTask<'_>,
-    is_trial: bool,
+    is_canary_phase: bool,
     ids: &mut Ids<'_>,
 ) {
     let spec_version = new.like.map_or(service.spec_version, |task| task.spec_version);
@@ -63,7 +63,7 @@ pub(super) fn create(
         http_port: new.like.map_or_else(|| service.spec().task_http_port(), |task| task.http_port),
         http_listeners: new.like.map_or_else(|| service.spec().task_http_listeners(), |it| it.http_listeners.clone()),
         not_before_ns: new.not_before.map_or(0, UnixTime::as_ns),
-        on_trial: is_trial && new.like.is_none(),
+        is_canary: is_canary_phase && new.like.is_none(),
         job: service.is_job(),
         run: service.runs().number,
         history: attempt.and_then(|last| restart::history(service, last, spec_version, draft.now)).map(Box::new),
@@ -82,23 +82,22 @@ pub(super) fn create(
 
 fn replacement(state: &State, service: &Service, old: &Task, intent: Option<Intent>) -> Replacement {
     let cause = intent.map_or(ReplacementCause::Restart, |intent| intent.cause);
-    let is_compared = cause == ReplacementCause::Update && !old.is_flawed();
-    let worked = proof::is_proven(old) || proof::serves(old);
+    let is_compared = cause == ReplacementCause::Update && !old.has_failed_check();
+    let worked = verification::is_verified(old) || verification::serves(old);
     Replacement {
         task_id: old.id.clone(),
         cause: cause.into(),
         placed_ns: 0,
         order: intent.map(|intent| intent.order).unwrap_or_default().into(),
         worked,
-        may_complete: state.has_successors()
-            && (old.observed() == TaskState::Complete || (restart::may_complete(old) && !worked)),
-        must_be_flawless: (is_compared || (old.replaces().must_be_flawless && !old.proven))
-            && (!rollout::is_rollback(service) || proof::serves(old))
+        may_complete: old.observed() == TaskState::Complete || (restart::may_complete(old) && !worked),
+        must_pass_checks: (is_compared || (old.replaces().must_pass_checks && !old.verified))
+            && (!rollout::is_rollback(service) || verification::serves(old))
             && rollout::config(service).failure_action() != FailureAction::Continue,
     }
 }
 
-/// Lets a held task start. Returns whether the state allows that: its addresses and volumes have no other owner.
+/// Lets a prepared task start. Returns whether the state allows that: its addresses and volumes have no other owner.
 pub(super) fn release(draft: &mut Draft<'_>, task: &Task) -> bool {
     draft.change_task(TaskChange {
         id: task.id.clone(),
@@ -106,7 +105,7 @@ pub(super) fn release(draft: &mut Draft<'_>, task: &Task) -> bool {
         networks: if task.inherits_address() { task.networks_after_release() } else { Vec::new() },
         ..TaskChange::default()
     });
-    draft.state.task(task.id()).is_some_and(|task| !task.is_held())
+    draft.state.task(task.id()).is_some_and(|task| !task.is_prepared())
 }
 
 /// Stops a task of a slot. Its successor takes its place.

@@ -5,11 +5,11 @@
 //! so neither a user's change nor a rollback can start a second writer, or keep the service stopped.
 
 use skep_proto::id::StackId;
-use skep_proto::v1::{ContainerSpec, Service};
+use skep_proto::v1::Service;
 use skep_state::State;
-
-use crate::nodes::is_lost;
-use crate::round::draft::Draft;
+use skep_domain::round::draft::Draft;
+use skep_domain::volumes::written;
+use skep_domain::nodes::is_lost;
 
 /// Returns whether a service that yields has to stay without tasks. Lets it run again if the deployment has ended
 /// early, and the other does not have its data.
@@ -19,7 +19,7 @@ pub(super) fn run(draft: &mut Draft<'_>, view: &State, service: &Service) -> boo
         return false;
     }
     // The stack and the other service decide when this ends.
-    draft.look_again();
+    draft.revisit();
     true
 }
 
@@ -46,7 +46,3 @@ pub(crate) fn has_writing_task(state: &State, service: &Service, data: &str) -> 
     running.filter_map(|task| state.spec_of(task)).any(|spec| written(spec.container()).any(|own| own == data))
 }
 
-/// The volumes and directories of a node to which a container can write.
-pub(crate) fn written(container: &ContainerSpec) -> impl Iterator<Item = &str> {
-    container.exclusive_mounts().filter(|mount| !mount.read_only).map(|mount| mount.source.as_str())
-}

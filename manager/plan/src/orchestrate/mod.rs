@@ -7,16 +7,15 @@
 //! 1. `manager/plan/src/orchestrate/settle.rs` takes in the tasks that have ended, are lost, or were dismissed.
 //! 2. `manager/plan/src/orchestrate/scale.rs` decides which slots the service has.
 //! 3. `manager/plan/src/orchestrate/verdict.rs` starts a rollout if tasks differ from the specification. It ends,
-//!    pauses or rolls back by the proofs of the new tasks (`manager/plan/src/proof.rs`).
+//!    pauses or rolls back depending on the verification of the new tasks (`manager/domain/src/verification.rs`).
 //! 4. `manager/plan/src/orchestrate/intent.rs` says which tasks should be replaced, also for a drain or to rebalance.
-//! 5. `manager/plan/src/orchestrate/step.rs` gives such a task a held successor, which the scheduler places like any
-//!    task. When its node has the image, and `manager/plan/src/orchestrate/budget.rs` allows it, the successor starts,
-//!    or the old task stops first.
+//! 5. `manager/plan/src/orchestrate/step.rs` gives such a task a prepared successor, which the scheduler places like
+//!    any task. When its node has the image, and `manager/plan/src/orchestrate/budget.rs` allows it, the successor
+//!    starts, or the old task stops first.
 //!
 //! Cost: a change of a task reads all tasks of its service. A service that waits costs nothing.
 
 mod budget;
-pub(crate) mod canonical;
 pub(crate) mod cron;
 mod effects;
 pub(crate) mod handover;
@@ -26,9 +25,7 @@ pub(crate) mod restart;
 pub mod runs;
 mod scale;
 pub(crate) mod settle;
-pub(crate) mod slots;
 mod step;
-pub(crate) mod target;
 pub(crate) mod unplaced;
 mod verdict;
 
@@ -38,22 +35,20 @@ use std::sync::Arc;
 use skep_proto::id::OwnedServiceId;
 use skep_proto::v1::{Service, service_spec::Mode};
 use skep_state::State;
+use skep_domain::services::slots::{Slot, Slots};
+use skep_domain::services::target::Target;
+use skep_domain::services::canonical::canonical;
+use skep_domain::round::draft::{Draft, PROVISIONAL, StepResult};
+use skep_domain::round::dirty::{Dirty, DirtyServices};
+use skep_domain::round::timers::ServiceTimers;
+use skep_domain::rollout::Rollout;
+use skep_domain::verification::is_available;
+use skep_domain::facts::taint;
 
-use crate::facts::taint;
-use crate::proof::is_available;
-use crate::rollout::Rollout;
-use crate::round::dirty::{Dirty, DirtyServices};
-use crate::round::draft::{Draft, PROVISIONAL, StepResult};
-use crate::round::timers::ServiceTimers;
 use budget::SlotBudget;
-pub use canonical::{canonical, replaces_tasks, same_meaning};
 use effects::Ids;
 use intent::Intent;
-pub(crate) use runs::MAX_RUNNING;
-use slots::{Slot, Slots};
 use step::SlotStep;
-use target::Target;
-pub use target::{is_current, tasks_to_replace};
 
 /// What the orchestrator keeps from round to round.
 #[derive(Debug, Default)]
@@ -154,11 +149,11 @@ fn take_steps(draft: &mut Draft<'_>, target: &Target<'_>, slots: &mut Slots<'_>,
             SlotStep::Poll => verdict::poll(draft),
             SlotStep::Create(new) => {
                 slot.successor.into_iter().for_each(|task| effects::withdraw(draft, slot, task, "it has no room"));
-                effects::create(draft, target.service, slot, new, budget.is_trial, ids);
+                effects::create(draft, target.service, slot, new, budget.is_canary_phase, ids);
             }
             SlotStep::Exchange(old, new) => {
                 effects::stop(draft, slot, old, settle::OUTDATED);
-                effects::create(draft, target.service, slot, new, budget.is_trial, ids);
+                effects::create(draft, target.service, slot, new, budget.is_canary_phase, ids);
             }
             SlotStep::Release(task) => _ = effects::release(draft, task),
             SlotStep::Stop(task, reason) => effects::stop(draft, slot, task, reason),

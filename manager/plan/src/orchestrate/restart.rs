@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{RestartCondition, RestartHistory, RestartPolicy, Service, Task, TaskState};
-
-use crate::proof::{self, Proof};
-use crate::{defaults, rollout};
+use skep_domain::verification::{Verification, self};
+use skep_domain::{defaults, rollout};
 
 /// Number of consecutive short runs without a back-off: a dependency may not have been ready yet.
 const SHORT_RUNS_WITHOUT_BACK_OFF: u32 = 2;
@@ -86,12 +85,12 @@ pub(crate) fn failed_at(service: &Service, newest: &Task, now: UnixTime) -> Opti
         let has_served = newest.serving_ns != 0 && served >= rollout::config(service).monitor();
         newest.observed() == TaskState::Complete && (has_served || (may_complete(newest) && is_final()))
     };
-    let own = match proof::of(newest, now) {
+    let own = match verification::of(newest, now) {
         // A task that does not answer fails each rollout that finds it so.
-        Proof::Failed(_, at) if newest.occupies_node() => Some(at.max(status.started_at())),
-        Proof::Failed(_, at) if !has_finished() => Some(at),
+        Verification::Failed(_, at) if newest.occupies_node() => Some(at.max(status.started_at())),
+        Verification::Failed(_, at) if !has_finished() => Some(at),
         // No other task will show whether the specification works.
-        Proof::Lost if newest.deregistered_version == 0 && is_final() => Some(newest.meta().updated_at()),
+        Verification::Lost if newest.deregistered_version == 0 && is_final() => Some(newest.meta().updated_at()),
         _ => None,
     };
     let earlier = Some(newest.history().failed_at()).filter(|at| *at != UnixTime::EPOCH);

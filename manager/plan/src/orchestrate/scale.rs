@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 
 use skep_proto::v1::{Availability, Node, NodeState, Service, TaskState};
 use skep_state::State;
+use skep_domain::services::slots::{Slot, SlotState, Slots, is_tied};
+use skep_domain::services::target::Target;
+use skep_domain::round::draft::Draft;
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::constraint::{Class, spread_value};
+use skep_domain::volumes::has_numbered_volumes;
+use skep_domain::nodes::node_state;
 
 use super::effects;
 use super::intent::is_unsuitable;
 use super::settle::EVICTED;
-use super::slots::{Slot, SlotState, Slots, is_tied};
-use super::target::Target;
-use crate::constraint::{Class, spread_value};
-use crate::nodes::node_state;
-use crate::round::draft::Draft;
-use crate::round::slot_key::SlotKey;
-use crate::volumes::has_numbered_volumes;
+use crate::slot_spec::keeps_spec;
 
 /// Maximum number of tasks that one round creates for a service. The next round creates more, so that a large service
 /// does not delay the others.
@@ -38,11 +39,11 @@ pub(super) fn to_replicas(draft: &mut Draft<'_>, target: &Target<'_>, replicas: 
     }
     let missing = (replicas - slots.len() as u64).min(NEW_TASKS_PER_ROUND);
     if missing > FEW_TASKS && !has_room_for_many(draft) {
-        return draft.look_again();
+        return draft.revisit();
     }
     // Another number would get the specification that the rollout has not brought to these slots.
     let is_kept =
-        |slot: &Slot<'_>| slot.last().is_some_and(|last| target.keeps_spec(last)) && !has_numbered_volumes(service);
+        |slot: &Slot<'_>| slot.last().is_some_and(|last| keeps_spec(target, last)) && !has_numbered_volumes(service);
     let kept = vacant.values().filter(|slot| is_kept(slot)).map(|slot| slot.key);
     let is_free = |key: &SlotKey<'_>| !slots.contains_key(key) && !vacant.get(key).is_some_and(is_kept);
     let free = kept.chain((1..).map(SlotKey::Number).filter(is_free));

@@ -7,19 +7,19 @@ use std::time::Duration;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, ReplacementCause, Service, Task, TaskChange, TaskState};
 use skep_state::State;
+use skep_domain::services::slots::{Slot, SlotState, Slots, is_live, is_tied, self};
+use skep_domain::services::target::Target;
+use skep_domain::round::draft::Draft;
+use skep_domain::rollout::Rollout;
+use skep_domain::facts::is_stuck;
+use skep_domain::nodes::is_lost;
+use skep_domain::defaults;
 
 use super::effects::{release, stop, withdraw};
 use super::intent::is_evicted;
 use super::restart;
-use super::slots::{self, Slot, SlotState, Slots, is_live, is_tied};
-use super::target::Target;
-use crate::defaults;
-use crate::facts::is_stuck;
-use crate::images::requests::is_prepared;
-use crate::nodes::is_lost;
+use crate::images::requests::has_images;
 use crate::retire::deregistration;
-use crate::rollout::Rollout;
-use crate::round::draft::Draft;
 
 /// How long after the stop grace period of its specification a stopping task keeps its slot.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,7 +38,7 @@ pub(super) fn read_slots<'a>(draft: &mut Draft<'_>, target: &Target<'_>, tasks: 
         for at in (0..slot.tasks.len()).rev() {
             settle_task(draft, target, slot, slot.tasks[at]);
         }
-        if let Some(task) = slot.current.filter(|task| task.is_held()) {
+        if let Some(task) = slot.current.filter(|task| task.is_prepared()) {
             take_over(draft, target, slot, task);
         }
         slot.state = state_of(draft, target, slot);
@@ -52,7 +52,7 @@ fn settle_task<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'
     }
     // A predecessor that has just ended is still in service.
     let has_predecessor = slot.tasks.iter().any(|old| old.id == task.replaces().task_id && old.in_service());
-    let is_attempt = task.is_held() || has_predecessor;
+    let is_attempt = task.is_prepared() || has_predecessor;
     let dismissal = draft.dismissed.get(task.id()).copied();
     if !is_live(task) {
         let desired_state = Some(TaskState::Shutdown.into());
@@ -107,7 +107,7 @@ fn obstacle(draft: &mut Draft<'_>, target: &Target<'_>, task: &Task, is_attempt:
     }
 }
 
-/// Releases a held task when its predecessor has ended.
+/// Releases a prepared task when its predecessor has ended.
 fn take_over<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>, task: &'a Task) {
     let is_update = task.replaces().cause() == ReplacementCause::Update;
     if !task.occupies_node() {
@@ -115,7 +115,7 @@ fn take_over<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>
         withdraw(draft, slot, task, "its predecessor has ended before it had a node");
     } else if is_update && target.is_outdated(task) {
         withdraw(draft, slot, task, OUTDATED);
-    } else if is_update && !is_prepared(target.state, task) {
+    } else if is_update && !has_images(target.state, task) {
         // The old version starts sooner, unless it does not work.
         if task.replaces().worked || !Rollout::of(target.service).is_active() {
             withdraw(draft, slot, task, "its predecessor has ended before it had its image");
@@ -144,8 +144,8 @@ fn state_of(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> Slot
     }
     // The restart policy applies to tasks that ended by themselves, not to tasks of lost nodes.
     let ended = slot.last().filter(|last| last.deregistered_version == 0 && last.observed().is_terminal());
-    // A held task has not started. If the restart waited for its end, another service could take the room.
-    let is_free = ended.is_some() && slot.stopping.iter().all(|task| task.is_held());
+    // A prepared task has not started. If the restart waited for its end, another service could take the room.
+    let is_free = ended.is_some() && slot.stopping.iter().all(|task| task.is_prepared());
     if !is_free && awaits_end(draft, target.state, target.service, &slot.stopping) {
         return SlotState::Stopping;
     }

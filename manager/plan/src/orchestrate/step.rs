@@ -3,20 +3,21 @@
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Task, UpdateOrder, Wait};
+use skep_domain::services::slots::{Slot, SlotState};
+use skep_domain::services::target::Target;
+use skep_domain::allocate::host_ports;
+use skep_domain::nodes::{is_silent, node_state};
+use skep_domain::rollout::{Rollout, self};
+use skep_domain::verification::{is_available, self};
 
 use super::budget::{SlotBudget, failure};
 use super::effects::NewTask;
 use super::intent::Intent;
 use super::restart;
 use super::settle::{EVICTED, OUTDATED};
-use super::slots::{Slot, SlotState};
-use super::target::Target;
-use crate::allocate::host_ports;
-use crate::images::requests::is_prepared;
-use crate::nodes::{is_silent, node_state};
-use crate::proof::is_available;
-use crate::rollout::{self, Rollout};
-use crate::{proof, schedule};
+use crate::images::requests::has_images;
+use crate::schedule;
+use crate::slot_spec::keeps_spec;
 
 /// What happens to a slot in this round.
 #[derive(Debug, Clone, Copy)]
@@ -49,9 +50,9 @@ pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBu
         {
             SlotStep::Withdraw(new, "its predecessor has to leave its node")
         }
-        (Some(new), _) if !new.is_held() => {
+        (Some(new), _) if !new.is_prepared() => {
             let is_known = new.replaces().cause() != ReplacementCause::Update;
-            match budget.accepts(new) || (is_known && proof::serves(new)) {
+            match budget.accepts(new) || (is_known && verification::serves(new)) {
                 true => SlotStep::Stop(old, "its successor is ready"),
                 false => SlotStep::Wait,
             }
@@ -67,7 +68,7 @@ pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBu
             Some(intent) if new.is_blocked() => without_room(target, old, new, intent, budget),
             Some(_) => hand_over(target, old, new, budget),
         },
-        (None, Some(intent)) if !old.is_held() => begin(target, slot, old, intent, budget, now),
+        (None, Some(intent)) if !old.is_prepared() => begin(target, slot, old, intent, budget, now),
         (None, _) => SlotStep::Wait,
     }
 }
@@ -75,7 +76,7 @@ pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBu
 /// The step of a slot without a task in service.
 fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget) -> SlotStep<'a> {
     let last = slot.last();
-    let like = last.filter(|last| target.keeps_spec(last));
+    let like = last.filter(|last| keeps_spec(target, last));
     match slot.state {
         SlotState::Empty => SlotStep::Create(NewTask { like, ..NewTask::default() }),
         SlotState::Restart { not_before } => {
@@ -84,7 +85,7 @@ fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget) -> Sl
         }
         SlotState::Done => match last.and_then(|last| Intent::of(target, last)) {
             intent @ Some(Intent { cause: ReplacementCause::Update, .. })
-                if budget.try_out(ReplacementOrder::StartFirst) =>
+                if budget.start_verifying(ReplacementOrder::StartFirst) =>
             {
                 SlotStep::Create(NewTask { intent, ..NewTask::default() })
             }
@@ -96,7 +97,7 @@ fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget) -> Sl
 
 /// The successor that an intent asks for.
 fn successor<'a>(target: &Target<'_>, old: &'a Task, intent: Intent) -> NewTask<'a> {
-    let like = Some(old).filter(|old| intent.cause != ReplacementCause::Update && target.keeps_spec(old));
+    let like = Some(old).filter(|old| intent.cause != ReplacementCause::Update && keeps_spec(target, old));
     NewTask { intent: Some(intent), like, not_before: None }
 }
 
@@ -121,7 +122,7 @@ fn begin<'a>(
         slot.tasks.last().filter(|it| !is_update && it.observed().is_terminal() && it.deregistered_version == 0);
     new.not_before = failed.map(|failed| now + restart::delay_with_back_off(policy, failed));
     // A restart from before the change, or of a version that does not work, is no better than a new task.
-    let is_dispensable = Rollout::of(service) == Rollout::Running
+    let is_stale_restart = Rollout::of(service) == Rollout::Running
         && (old.meta().created_ns <= service.revision_ns || (old.history.is_some() && !old.replaces().worked));
     match old.occupies_node() {
         true if is_available(target.state, old) => {
@@ -131,11 +132,11 @@ fn begin<'a>(
                 SlotStep::Wait
             }
         }
-        false if is_dispensable && old.is_blocked() => SlotStep::Exchange(old, new),
+        false if is_stale_restart && old.is_blocked() => SlotStep::Exchange(old, new),
         // It keeps its room during its restart delay, and gets a successor when it has started.
-        false if !is_dispensable && !old.is_blocked() => SlotStep::Wait,
-        _ if !budget.try_out(ReplacementOrder::StartFirst) => SlotStep::Wait,
-        false if is_dispensable => SlotStep::Exchange(old, new),
+        false if !is_stale_restart && !old.is_blocked() => SlotStep::Wait,
+        _ if !budget.start_verifying(ReplacementOrder::StartFirst) => SlotStep::Wait,
+        false if is_stale_restart => SlotStep::Exchange(old, new),
         _ => SlotStep::Create(new),
     }
 }
@@ -155,13 +156,13 @@ fn without_room<'a>(
         }
         // As in Docker, a drain empties its node, unless the service itself asks for start-first.
         ReplacementCause::Eviction if intent.order == ReplacementOrder::StopFirst || !asks_to_start_first(target) => {
-            if budget.try_out(ReplacementOrder::StopFirst) {
+            if budget.start_verifying(ReplacementOrder::StopFirst) {
                 SlotStep::Stop(old, EVICTED)
             } else {
                 SlotStep::Wait
             }
         }
-        _ if awaits_other_order(target, new) && budget.is_idle() => match schedule::opens_soon(target.state, new) {
+        _ if awaits_other_order(target, new) && budget.is_idle() => match schedule::is_schedulable_soon(target.state, new) {
             true => SlotStep::Poll,
             false => SlotStep::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent })),
         },
@@ -180,11 +181,11 @@ pub(super) fn awaits_other_order(target: &Target<'_>, new: &Task) -> bool {
         ReplacementCause::Eviction => new.wait() == Wait::Address,
         cause => cause == ReplacementCause::Update && new.is_blocked(),
     };
-    would_help && new.is_held() && new.replaces().order() == ReplacementOrder::StartFirst && may_stop_first(target)
+    would_help && new.is_prepared() && new.replaces().order() == ReplacementOrder::StartFirst && may_stop_first(target)
 }
 
-/// Whether other replicas serve meanwhile, routers hold the requests, or no free resources would ever let two tasks run
-/// on one node.
+/// Whether other replicas serve meanwhile, routers queue the requests, or no free resources would ever let two tasks
+/// run on one node.
 fn may_stop_first(target: &Target<'_>) -> bool {
     let Target { state, service, .. } = *target;
     state.task_totals(service.id()).ready > 1
@@ -193,19 +194,19 @@ fn may_stop_first(target: &Target<'_>) -> bool {
         || service.spec().task().placement().max_replicas != 0
 }
 
-/// Lets a held successor take over, once it is prepared and the budget allows that.
+/// Lets a prepared successor take over, once its node has the images and the budget allows that.
 fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut SlotBudget) -> SlotStep<'a> {
     let shares = new.node_id == old.node_id || new.inherits_address();
     let answers = target.state.node_of(new).is_some_and(|it| node_state(&it) == NodeState::Ready && !is_silent(&it));
     let order = match new.replaces().order() {
         ReplacementOrder::Either if !shares => ReplacementOrder::StartFirst,
-        ReplacementOrder::Either if budget.is_calm() && is_available(target.state, old) && !may_stop_first(target) => {
+        ReplacementOrder::Either if budget.all_slots_available() && is_available(target.state, old) && !may_stop_first(target) => {
             return SlotStep::Withdraw(new, "no other replica would serve meanwhile");
         }
         order => order,
     };
     // A slot that does not serve has taken its share with its successor.
-    if !is_prepared(target.state, new) || !answers || (is_available(target.state, old) && !budget.try_out(order)) {
+    if !has_images(target.state, new) || !answers || (is_available(target.state, old) && !budget.start_verifying(order)) {
         return SlotStep::Wait;
     }
     match (order, new.replaces().cause()) {

@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use skep_proto::v1::{Availability, NodeState, Service, Task, TaskProgress, service_spec::Mode};
 use skep_state::State;
+use skep_domain::services::target::Target;
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::services::slots::{Slot, self};
+use skep_domain::constraint::Class;
+use skep_domain::rollout::Rollout;
+use skep_domain::nodes::{has_left, is_lost, node_problem, node_state};
 
-use super::target::Target;
 use super::verdict::MAX_FORECASTS;
-use crate::constraint::Class;
-use crate::nodes::{has_left, is_lost, node_problem, node_state};
 use crate::orchestrate::restart;
-use crate::orchestrate::slots::{self, Slot};
-use crate::rollout::Rollout;
-use crate::round::slot_key::SlotKey;
-use crate::schedule::{opens_soon, why_no_node};
+use crate::schedule::{is_schedulable_soon, why_no_node};
 
 /// What keeps a slot from having a ready task with the current specification.
-enum SlotStanding<'a> {
+enum SlotProgress<'a> {
     /// Nothing: the task is ready, or has ended for good.
     Done,
     /// Nothing: the slot should have no task.
@@ -43,12 +43,12 @@ pub(crate) fn unplaced_tasks(state: &State, service: &Service) -> Vec<TaskProgre
     let (slots, target) = (slots::group(&tasks), Target::new(state, service));
     let (mut present, mut blocked) = (0, Vec::new());
     for slot in slots.values() {
-        match standing(&target, slot) {
-            SlotStanding::Changing => return Vec::new(),
-            SlotStanding::Kept(_) if !waits => return Vec::new(),
-            SlotStanding::Unused => continue,
-            SlotStanding::Done => {}
-            standing => blocked.push(standing),
+        match progress(&target, slot) {
+            SlotProgress::Changing => return Vec::new(),
+            SlotProgress::Kept(_) if !waits => return Vec::new(),
+            SlotProgress::Unused => continue,
+            SlotProgress::Done => {}
+            progress => blocked.push(progress),
         }
         present += 1;
     }
@@ -60,15 +60,15 @@ pub(crate) fn unplaced_tasks(state: &State, service: &Service) -> Vec<TaskProgre
         return Vec::new();
     }
     let mut unplaced = Vec::new();
-    for standing in blocked.into_iter().take(MAX_FORECASTS) {
-        let (task, error) = match standing {
-            SlotStanding::Refused(task) | SlotStanding::Kept(task) if opens_soon(state, task) => return Vec::new(),
-            SlotStanding::Refused(task) => (task, task.status().error.clone()),
-            SlotStanding::Kept(task) => (task, format!("keeps its former specification: {}", task.status().error)),
-            SlotStanding::Lost(task) => {
+    for progress in blocked.into_iter().take(MAX_FORECASTS) {
+        let (task, error) = match progress {
+            SlotProgress::Refused(task) | SlotProgress::Kept(task) if is_schedulable_soon(state, task) => return Vec::new(),
+            SlotProgress::Refused(task) => (task, task.status().error.clone()),
+            SlotProgress::Kept(task) => (task, format!("not updated: {}", task.status().error)),
+            SlotProgress::Lost(task) => {
                 (task, node_problem(state, task).unwrap_or_else(|| "its node is down".to_owned()))
             }
-            SlotStanding::Done | SlotStanding::Unused | SlotStanding::Changing => continue,
+            SlotProgress::Done | SlotProgress::Unused | SlotProgress::Changing => continue,
         };
         unplaced.push(TaskProgress {
             slot: task.slot,
@@ -80,7 +80,7 @@ pub(crate) fn unplaced_tasks(state: &State, service: &Service) -> Vec<TaskProgre
     unplaced
 }
 
-fn standing<'a>(target: &Target<'_>, slot: &Slot<'a>) -> SlotStanding<'a> {
+fn progress<'a>(target: &Target<'_>, slot: &Slot<'a>) -> SlotProgress<'a> {
     let (state, service) = (target.state, target.service);
     let is_outdated = |task: &Task| !service.is_job() && target.is_outdated(task);
     let is_global = matches!(slot.key, SlotKey::Node(_));
@@ -88,28 +88,28 @@ fn standing<'a>(target: &Target<'_>, slot: &Slot<'a>) -> SlotStanding<'a> {
     let Some(task) = slot.successor.or(slot.current) else {
         let ended = slot.last().filter(|task| task.deregistered_version == 0 && task.observed().is_terminal());
         return match (slot.stopping.iter().copied().rfind(|task| !task.withdrawn), ended) {
-            (Some(task), _) if !is_lost(state, task) => SlotStanding::Changing,
+            (Some(task), _) if !is_lost(state, task) => SlotProgress::Changing,
             // The container of the former specification may still run.
-            (Some(task), _) if is_global && may_return(task) && is_outdated(task) => SlotStanding::Lost(task),
+            (Some(task), _) if is_global && may_return(task) && is_outdated(task) => SlotProgress::Lost(task),
             (_, Some(task)) if restart::delay_if_allowed(service.spec().task().restart(), task).is_none() => {
                 if is_outdated(task) {
-                    SlotStanding::Changing
+                    SlotProgress::Changing
                 } else {
-                    SlotStanding::Done
+                    SlotProgress::Done
                 }
             }
-            _ => SlotStanding::Unused,
+            _ => SlotProgress::Unused,
         };
     };
     match (is_outdated(task), task.is_blocked()) {
         // The successor may also be that of a drain, with the former specification.
-        (_, true) if slot.successor.is_some() && slot.current.is_some_and(is_outdated) => SlotStanding::Kept(task),
-        (true, _) => SlotStanding::Changing,
-        (false, true) => SlotStanding::Refused(task),
-        _ if is_lost(state, task) && is_global && task.counts_as_running() => SlotStanding::Unused,
-        _ if is_lost(state, task) => SlotStanding::Lost(task),
-        _ if task.counts_as_running() && !service.is_job() => SlotStanding::Done,
-        _ => SlotStanding::Changing,
+        (_, true) if slot.successor.is_some() && slot.current.is_some_and(is_outdated) => SlotProgress::Kept(task),
+        (true, _) => SlotProgress::Changing,
+        (false, true) => SlotProgress::Refused(task),
+        _ if is_lost(state, task) && is_global && task.counts_as_running() => SlotProgress::Unused,
+        _ if is_lost(state, task) => SlotProgress::Lost(task),
+        _ if task.counts_as_running() && !service.is_job() => SlotProgress::Done,
+        _ => SlotProgress::Changing,
     }
 }
 

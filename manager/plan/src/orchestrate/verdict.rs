@@ -1,22 +1,24 @@
-//! Takes a rollout from state to state, by the proofs of its tasks.
+//! Takes a rollout from state to state, as its tasks pass or fail verification.
 
 use std::time::Duration;
 
 use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, ReplacementCause, Service, Task};
+use skep_domain::services::slots::{Slot, SlotState, Slots};
+use skep_domain::services::target::Target;
+use skep_domain::round::draft::Draft;
+use skep_domain::verification::{IMAGE_TIMEOUT, Verification, VerificationFailure, self};
+use skep_domain::rollout::{Rollout, self};
+use skep_admission::access::revoked;
+use skep_domain::tags::attempts;
+use skep_domain::nodes::is_lost;
+use skep_admission::validate;
+use skep_domain::volumes;
 
 use super::budget::failure;
-use super::slots::{Slot, SlotState, Slots};
 use super::step::awaits_other_order;
-use super::target::Target;
-use crate::access::revoked;
-use crate::nodes::is_lost;
-use crate::proof::{self, IMAGE_TIMEOUT, Proof, ProofFailure};
-use crate::rollout::{self, Rollout};
-use crate::round::draft::Draft;
-use crate::tags::attempts;
-use crate::{schedule, validate, volumes};
+use crate::schedule;
 
 /// How often a service looks whether others have left the room that it waits for.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,9 +49,9 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
     match rollout {
         Rollout::Done if has_open_slot => {
             let mut next = enter(Rollout::Running, "")?;
-            if let Some(previous) = next.history.first_mut().filter(|_| target.state.has_successors()) {
+            if let Some(previous) = next.history.first_mut() {
                 let mut tasks = slots.values().flat_map(|slot| &slot.tasks);
-                previous.was_down = !tasks.any(|task| proof::is_proven(task) || proof::serves(task));
+                previous.was_down = !tasks.any(|task| verification::is_verified(task) || verification::serves(task));
             }
             Some(next)
         }
@@ -58,7 +60,7 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
         }
         Rollout::Blocked if !is_unfinished() || slots.values().any(continues) => enter(Rollout::Running, ""),
         Rollout::Running if slots.values().all(|slot| has_result(draft, target, slot)) => {
-            if blocked().take(MAX_FORECASTS).any(|task| schedule::opens_soon(target.state, task)) {
+            if blocked().take(MAX_FORECASTS).any(|task| schedule::is_schedulable_soon(target.state, task)) {
                 poll(draft);
                 return None;
             }
@@ -66,9 +68,9 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
             let tasks = format!("{count} new {}", if count == 1 { "task" } else { "tasks" });
             match count {
                 0 if failed == 0 => enter(Rollout::Done, ""),
-                0 => enter(Rollout::Done, &format!(", but new tasks have failed in {failed} of {} slots", slots.len())),
+                0 => enter(Rollout::Done, &format!(", but {failed} of {} new tasks failed", slots.len())),
                 _ if is_unfinished() => {
-                    enter(Rollout::Blocked, &format!(": no node is suitable for {tasks}; it continues when one is"))
+                    enter(Rollout::Blocked, &format!(": no suitable node for {tasks}; it resumes when one is available"))
                 }
                 _ => enter(Rollout::Done, &format!(", but no node was suitable for {tasks} at that time")),
             }
@@ -79,7 +81,7 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
 
 /// Looks at the service again in the next round, and soon.
 pub(super) fn poll(draft: &mut Draft<'_>) {
-    draft.look_again();
+    draft.revisit();
     draft.wake_at(draft.now + POLL_INTERVAL);
 }
 
@@ -93,7 +95,7 @@ fn is_outdated(target: &Target<'_>, slot: &Slot<'_>) -> bool {
 /// The newest task of a slot, if it has no node, or one that is down or silent for good.
 fn blocked_task<'a>(target: &Target<'_>, slot: &Slot<'a>, now: UnixTime) -> Option<&'a Task> {
     let is_given_up =
-        |task: &Task| proof::silence_deadline(target.state, target.service, task).is_some_and(|at| at <= now);
+        |task: &Task| verification::silence_deadline(target.state, target.service, task).is_some_and(|at| at <= now);
     slot.successor.or(slot.current).filter(|task| task.is_blocked() || is_lost(target.state, task) || is_given_up(task))
 }
 
@@ -111,8 +113,8 @@ fn has_result(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> bo
     }
     // Clients expect the old version to be gone. But one long request must not delay the result.
     let stopped = slot.stopping.iter().filter(|old| !is_lost(target.state, old)).map(|old| old.deregistered_at()).max();
-    let until = stopped.map(|at| at + crate::defaults::MONITOR).filter(|until| draft.now < *until);
-    let works = slot.current.map_or(slot.state == SlotState::Done, |task| task.is_ready() && proof::is_proven(task));
+    let until = stopped.map(|at| at + skep_domain::defaults::MONITOR).filter(|until| draft.now < *until);
+    let works = slot.current.map_or(slot.state == SlotState::Done, |task| task.is_ready() && verification::is_verified(task));
     works && slot.successor.is_none() && !is_outdated(target, slot) && until.inspect(|at| draft.wake_at(*at)).is_none()
 }
 
@@ -121,20 +123,20 @@ fn cause_of_failure(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Op
     let (config, mut count, mut cause) = (rollout::config(target.service), 0_u32, None);
     for (slot, (newest, _)) in slots.values().filter_map(|slot| Some((slot, failure(target, slot, now)?))) {
         let has_failed =
-            |it: &&Task| it.spec_version == newest.spec_version && matches!(proof::of(it, now), Proof::Failed(..));
+            |it: &&Task| it.spec_version == newest.spec_version && matches!(verification::of(it, now), Verification::Failed(..));
         let task = slot.tasks.iter().copied().rfind(has_failed).unwrap_or(newest);
         let error = task.error().trim_start_matches("task: ");
         count += 1;
-        cause = Some(match proof::of(task, now) {
+        cause = Some(match verification::of(task, now) {
             // No policy tolerates this: the old task still serves, and the rollout would end without replacing it.
-            Proof::Failed(ProofFailure::Image, _) => {
+            Verification::Failed(VerificationFailure::Image, _) => {
                 let node = target.state.node_of(task).map(|node| node.name().to_owned()).unwrap_or_default();
                 let minutes = IMAGE_TIMEOUT.as_secs() / 60;
-                let late = format!("it did not arrive within {minutes} minutes; see the log of that node");
-                let why = if task.unprepared { error } else { &late };
+                let late = format!("the pull timed out after {minutes} minutes; see the log of that node");
+                let why = if task.image_pull_failed { error } else { &late };
                 return Some((format!("{DUE_TO_MISSING_IMAGE} {node}: {why}"), true));
             }
-            Proof::Failed(ProofFailure::Flawed, _) => format!("{DUE_TO_FAILED_TASK} {}: {error}", task.id),
+            Verification::Failed(VerificationFailure::FailedCheck, _) => format!("{DUE_TO_FAILED_TASK} {}: {error}", task.id),
             _ => format!("{DUE_TO_FAILED_TASK} {}", task.id),
         });
     }

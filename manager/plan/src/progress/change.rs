@@ -10,15 +10,15 @@ use skep_proto::v1::{
     Protocol, ReplacementCause, Service, ServiceProgress, ServiceSpec, Task, TaskProgress, TaskState,
 };
 use skep_state::State;
+use skep_domain::services::slots::is_live;
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::rollout::{Rollout, self};
+use skep_domain::verification::{CRASH_LOOP, Verification, self};
+use skep_domain::nodes::is_lost;
+use skep_domain::defaults;
 
 use super::surplus;
-use crate::defaults;
-use crate::nodes::is_lost;
 use crate::orchestrate::settle::STOP_TIMEOUT;
-use crate::orchestrate::slots::is_live;
-use crate::proof::{self, CRASH_LOOP, Proof};
-use crate::rollout::{self, Rollout};
-use crate::round::slot_key::SlotKey;
 
 /// How long a changed service may make no progress: enough to fetch a large image.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_mins(15);
@@ -32,11 +32,11 @@ pub fn of(state: &State, service: &Service, now: UnixTime) -> ServiceProgress {
     let mut progress = super::of(state, service);
     if progress.converged && progress.running > progress.completed {
         let is_recent = (changed_at(service)..applied_at(service)).contains(&now);
-        match flawed_task(state, service, None) {
+        match task_with_failed_check(state, service, None) {
             Some((task, until)) if !is_recent && until <= now => {
                 let (name, error) = (service.name(), task.error().trim_start_matches("task: "));
-                let hint = format!("it may only start slowly; see \"skep service logs {name}\"");
-                let why = Hinted::new(format!("task {name}.{} runs, but {error}", task.slot.max(1)), hint);
+                let hint = format!("it may just be slow to start; see \"skep service logs {name}\"");
+                let why = Hinted::new(format!("task {name}.{} is running but unhealthy: {error}", task.slot.max(1)), hint);
                 return stopped(progress, why.to_string());
             }
             None if !is_recent => {}
@@ -60,7 +60,7 @@ pub fn of(state: &State, service: &Service, now: UnixTime) -> ServiceProgress {
         && let Some(task) = surplus(state, service).find(is_awaited)
         && let Some(node) = state.node_of(task)
     {
-        let error = format!("node {} does not report whether task {} has stopped", node.name(), task.name);
+        let error = format!("node {} is unresponsive: task {} may still be running", node.name(), task.name);
         progress.converged = false;
         if now.since(task.deregistered_at()) > STOP_TIMEOUT + defaults::stop_grace(service) {
             progress.stopped = error;
@@ -78,8 +78,8 @@ fn stopped(progress: ServiceProgress, why: String) -> ServiceProgress {
 
 fn silence(state: &State, service: &Service, now: UnixTime) -> Option<String> {
     let task =
-        live(state, service).find(|task| proof::silence_deadline(state, service, task).is_some_and(|at| at <= now))?;
-    Some(format!("node {} does not report whether task {} still runs", state.node_of(task)?.name(), task.name))
+        live(state, service).find(|task| verification::silence_deadline(state, service, task).is_some_and(|at| at <= now))?;
+    Some(format!("node {} is unresponsive: the status of task {} is unknown", state.node_of(task)?.name(), task.name))
 }
 
 fn crash_loop(state: &State, service: &Service, now: UnixTime) -> Option<String> {
@@ -89,18 +89,18 @@ fn crash_loop(state: &State, service: &Service, now: UnixTime) -> Option<String>
     if Rollout::of(service).is_active() || failures(state, service, Some(since)).all(|count| count < limit) {
         return None;
     }
-    let text = "the service fails again and again; the cluster continues to start it";
+    let text = "the service is in a crash loop; the cluster keeps restarting it";
     let has = |end: TaskState| state.tasks_of_service(service.id()).any(|task| task.observed() == end);
     if has(TaskState::Failed) || has(TaskState::Rejected) {
         return Some(text.to_owned());
     }
     let (why, hint) = if has(TaskState::Complete) {
         (
-            "its program ends successfully, and the service starts it again",
-            "a program that ends is a job: --mode replicated-job",
+            "its command exits with code 0, and the restart policy restarts it",
+            "if it is meant to exit, make it a job: --mode replicated-job",
         )
     } else {
-        ("the reason is not known, because the swarm keeps no ended tasks", "skep swarm update --task-history-limit 5")
+        ("cause unknown, because the task history limit is 0", "skep swarm update --task-history-limit 5")
     };
     Some(format!("{text}\n{}", Hinted::new(why, hint)))
 }
@@ -113,8 +113,8 @@ fn lack_of_room(state: &State, service: &Service, now: UnixTime) -> Option<Strin
     let since = tasks().map(last_event).fold(changed_at(service), UnixTime::max);
     (is_settled && now.since(since) > PLACEMENT_TIMEOUT).then(|| {
         let hint =
-            format!("the cluster starts the task as soon as that has changed; \"skep service ps {name}\" shows it");
-        Hinted::new(format!("service {name} waits: {}", blocked.status().error), hint).to_string()
+            format!("the task starts as soon as a node is suitable; \"skep service ps {name}\" shows it");
+        Hinted::new(format!("service {name} is pending: {}", blocked.status().error), hint).to_string()
     })
 }
 
@@ -125,7 +125,7 @@ pub(crate) fn is_given_up(state: &State, service: &Service, task: &Task, since: 
     now.since(events.fold(since, UnixTime::max)) > timeout
         || super::long_delay(task).is_some()
         || (!task.counts_as_running() && failures_in_slot(state, task, since) >= CRASH_LOOP)
-        || (task.occupies_node() && matches!(proof::of(task, now), Proof::Failed(..)))
+        || (task.occupies_node() && matches!(verification::of(task, now), Verification::Failed(..)))
 }
 
 /// The last step of a task. Not the changes of a running one: its node could report them for ever.
@@ -139,7 +139,7 @@ pub(crate) fn last_event(task: &Task) -> UnixTime {
 pub(crate) fn live<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Task> {
     let tasks = state.tasks_of_service(service.id()).map(Arc::as_ref);
     let tasks = tasks.filter(|task| is_live(task));
-    tasks.filter(|task| !task.is_held() || task.replaces().cause() == ReplacementCause::Update)
+    tasks.filter(|task| !task.is_prepared() || task.replaces().cause() == ReplacementCause::Update)
 }
 
 /// For each task that does not work yet, the failures before it. `since`: the time of the change, if there is one.
@@ -152,7 +152,7 @@ pub(crate) fn failures<'a>(
         // A slot restarts with its former specification until the rollout reaches it.
         Some(at) if task.spec_version != service.spec_version || task.meta().created_at() < at => None,
         Some(at) => (!task.counts_as_running()).then(|| failures_in_slot(state, task, at)),
-        None => (!task.counts_as_running() || !proof::is_proven(task)).then(|| proof::failures_before(task)),
+        None => (!task.counts_as_running() || !verification::is_verified(task)).then(|| verification::failures_before(task)),
     })
 }
 
@@ -162,9 +162,9 @@ fn failures_in_slot(state: &State, task: &Task, since: UnixTime) -> u64 {
         return 0;
     }
     let counts = |other: &&Arc<Task>| {
-        SlotKey::of(other) == SlotKey::of(task) && !other.proven && other.meta().created_at() >= since
+        SlotKey::of(other) == SlotKey::of(task) && !other.verified && other.meta().created_at() >= since
     };
-    proof::failures_before(task).max(state.failed_tasks(task.service_id()).filter(counts).count() as u64)
+    verification::failures_before(task).max(state.failed_tasks(task.service_id()).filter(counts).count() as u64)
 }
 
 /// So many failures in a slot fail a change. A restart policy with more attempts than [`CRASH_LOOP`] gets them.
@@ -172,19 +172,19 @@ pub(crate) fn max_failures(service: &Service) -> u64 {
     CRASH_LOOP.max(service.spec().task().restart().max_attempts.saturating_add(1))
 }
 
-/// A task that gets requests although it has a flaw, and when that fails a change. `timeout`: the user's own.
-pub(crate) fn flawed_task<'a>(
+/// A task that gets requests although it has a failed check, and when that fails a change. `timeout`: the user's own.
+pub(crate) fn task_with_failed_check<'a>(
     state: &'a State,
     service: &'a Service,
     timeout: Option<Duration>,
 ) -> Option<(&'a Task, UnixTime)> {
-    let task = live(state, service).find(|task| task.is_ready() && task.is_flawed())?;
+    let task = live(state, service).find(|task| task.is_ready() && task.has_failed_check())?;
     // It does not start slowly: the port is wrong.
     let is_kept = has_other_ports(service) && task.meta().created_at() < changed_at(service);
-    Some((task, if is_kept { applied_at(service) } else { proof::flaw_deadline(task, timeout) }))
+    Some((task, if is_kept { applied_at(service) } else { verification::failed_check_deadline(task, timeout) }))
 }
 
-/// Tasks that a change keeps have their proofs already. Their nodes get until then to apply it, and to probe new ports.
+/// Tasks that a change keeps are verified already. Their nodes get until then to apply it, and to probe new ports.
 pub(crate) fn applied_at(service: &Service) -> UnixTime {
     let period = if has_other_ports(service) { defaults::MONITOR } else { rollout::config(service).monitor() };
     changed_at(service) + period.min(defaults::MONITOR)

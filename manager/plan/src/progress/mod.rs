@@ -12,34 +12,27 @@ use skep_proto::v1::{
     JobRun, JobRunState, NodeState, Service, ServiceProgress, Task, TaskProgress, TaskState, service_spec,
 };
 use skep_state::State;
+use skep_domain::services::target::Target;
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::nodes::{is_silent, node_state};
+use skep_domain::rollout::{Rollout, self};
+use skep_domain::facts::is_stuck;
+use skep_domain::verification::{self, shown_state};
+use skep_domain::services::jobs;
 
-use crate::facts::is_stuck;
-use crate::nodes::{is_silent, node_state};
-use crate::orchestrate::target::Target;
 use crate::orchestrate::unplaced::unplaced_tasks;
-use crate::orchestrate::{restart, runs};
-use crate::proof;
-use crate::rollout::{self, Rollout};
-use crate::round::slot_key::SlotKey;
+use crate::orchestrate::restart;
 
 /// Maximum number of tasks in a summary: as many as fit on a terminal.
 const MAX_TASKS: usize = 20;
 /// The shortest restart delay that a message mentions.
 const LONG_DELAY: Duration = Duration::from_secs(60);
 
-/// The state of a task as clients see it. As in Docker, a task is `Running` only once it has been ready.
-pub fn shown_state(task: &Task) -> TaskState {
-    match task.observed() {
-        TaskState::Running if !proof::has_been_ready(task) => TaskState::Starting,
-        state => state,
-    }
-}
-
 /// A remark about a restart delay that is so long that users would suspect a fault.
 pub(crate) fn long_delay(task: &Task) -> Option<String> {
     let waits = task.observed() == TaskState::Pending && !task.is_blocked();
     let is_long = task.not_before().since(task.meta().created_at()) >= LONG_DELAY;
-    (waits && is_long).then(|| format!("its restart delay ends at {}", crate::volumes::utc(task.not_before_ns)))
+    (waits && is_long).then(|| format!("next restart at {}", skep_domain::volumes::utc(task.not_before_ns)))
 }
 
 /// For a task in a long restart delay: the error of its predecessor, and the end of the delay.
@@ -70,14 +63,14 @@ pub fn of(state: &State, service: &Service) -> ServiceProgress {
 /// Why a service that yields has no tasks. It follows the name of the service.
 pub(crate) fn yielding(service: &Service) -> String {
     let what = if service.is_job() { "place" } else { "data" };
-    format!("is stopped, because a deployment gives its {what} to service {}", service.yields_to)
+    format!("was stopped by a deployment: service {} takes over its {what}", service.yields_to)
 }
 
 /// The progress of a job with a schedule: clients wait only for a run that they requested. `newest`: the progress of
 /// the newest run.
 fn of_runs(service: &Service, newest: ServiceProgress) -> ServiceProgress {
     let runs = service.runs();
-    let next_run_ns = if runs::is_paused(service) { 0 } else { runs.next_ns };
+    let next_run_ns = if jobs::is_paused(service) { 0 } else { runs.next_ns };
     let idle = ServiceProgress { converged: true, next_run_ns, ..ServiceProgress::default() };
     if service.runs.is_none() || runs.requested != service.spec().task().force_update {
         return ServiceProgress { converged: false, ..idle };
@@ -123,7 +116,7 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
         |task: &Task| state.node_of(task).is_some_and(|it| node_state(&it) == NodeState::Ready && !is_silent(&it));
     progress.converged = progress.converged && !service.rebalancing && !surplus(state, service).any(reports);
     if !progress.converged && progress.wanted <= MAX_TASKS as u64 {
-        add_held(&mut progress.tasks, service, &tasks);
+        add_prepared(&mut progress.tasks, service, &tasks);
     }
     // A global service wants as many tasks as it has, so their numbers do not show that one is missing.
     if progress.stopped.is_empty() && (!progress.converged || service.is_global()) {
@@ -131,12 +124,12 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
         progress.converged &= progress.unplaced.is_empty();
     }
     let is_settled = progress.converged || !progress.unplaced.is_empty();
-    let is_unproven =
-        |task: &&&Task| proof::serves(task) && !proof::is_proven(task) && task.node_id().is_some_and(is_up);
-    for task in tasks.iter().filter(|task| is_settled && is_unproven(task)) {
+    let is_unverified =
+        |task: &&&Task| verification::serves(task) && !verification::is_verified(task) && task.node_id().is_some_and(is_up);
+    for task in tasks.iter().filter(|task| is_settled && is_unverified(task)) {
         progress.monitoring = true;
         if state.node_of(task).is_some_and(|node| is_silent(&node)) {
-            let error = "its node does not report whether it still runs".to_owned();
+            let error = "status unknown: its node is unresponsive".to_owned();
             progress.tasks =
                 vec![TaskProgress { slot: task.slot.max(1), state: task.status().state, error, name: String::new() }];
         }
@@ -156,11 +149,12 @@ fn surplus<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &
     })
 }
 
-/// Shows held successors in the place of their predecessors. A running rollout may still find room for a blocked one.
-fn add_held(shown: &mut Vec<TaskProgress>, service: &Service, tasks: &[&Task]) {
+/// Shows prepared successors in the place of their predecessors. A running rollout may still find room for a blocked
+/// one.
+fn add_prepared(shown: &mut Vec<TaskProgress>, service: &Service, tasks: &[&Task]) {
     let is_running = Rollout::of(service) == Rollout::Running;
-    let held = tasks.iter().filter(|task| task.is_held() && task.in_service());
-    for task in held.filter(|task| !(is_running && task.is_blocked())).take(MAX_TASKS) {
+    let prepared = tasks.iter().filter(|task| task.is_prepared() && task.in_service());
+    for task in prepared.filter(|task| !(is_running && task.is_blocked())).take(MAX_TASKS) {
         let slot = if task.slot == 0 { shown.len() as u64 + 1 } else { task.slot };
         let error = task.error().to_owned();
         shown.retain(|other| other.slot != slot);
@@ -173,7 +167,7 @@ fn add_held(shown: &mut Vec<TaskProgress>, service: &Service, tasks: &[&Task]) {
 /// The number of nodes on which the update of a global service has not started a task yet.
 fn outdated_nodes(tasks: &[&Task], outdated: &[&Arc<Task>], is_up: impl Fn(&NodeId) -> bool) -> u64 {
     let updated: BTreeSet<&NodeId> =
-        tasks.iter().filter(|task| task.in_service() && !task.is_held()).filter_map(|task| task.node_id()).collect();
+        tasks.iter().filter(|task| task.in_service() && !task.is_prepared()).filter_map(|task| task.node_id()).collect();
     let nodes = outdated.iter().filter(|task| task.occupies_node()).filter_map(|task| task.node_id());
     nodes.filter(|node| is_up(node) && !updated.contains(node)).collect::<BTreeSet<_>>().len() as u64
 }
@@ -203,11 +197,11 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
     let stopped = match (state, failed) {
         (Rollout::Paused, _) => paused(if rollout::is_rollback(service) { "rollback" } else { "update" }, message),
         (_, Some(task)) => {
-            format!("a task failed and the restart policy does not start it again: {}", task.error())
+            format!("a task failed and the restart policy does not restart it: {}", task.error())
         }
         // Clients expect the program at its ports.
         _ if !finished.is_empty() && !service.is_job() && !service.spec().endpoint().ports.is_empty() => {
-            "a task with published ports has exited with 0, and the restart policy does not start it again".to_owned()
+            "a task with published ports exited with code 0, and the restart policy does not restart it".to_owned()
         }
         _ => String::new(),
     };
@@ -223,7 +217,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
     let updating = state.is_active();
     let succeeded = !service.is_job() || live.is_empty();
     let converged = stopped.is_empty() && running == wanted && present == wanted && created && !updating && succeeded;
-    let shown: Vec<&Task> = live.into_iter().filter(|task| !converged || task.is_flawed()).collect();
+    let shown: Vec<&Task> = live.into_iter().filter(|task| !converged || task.has_failed_check()).collect();
     ServiceProgress {
         wanted,
         running,
@@ -400,8 +394,8 @@ mod tests {
             (Any, 0, &[Complete], None),
             (OnFailure, 0, &[Failed], None),
             (OnFailure, 1, &[Failed], None),
-            (Never, 0, &[Failed], Some("a task failed and the restart policy does not start it again: exit (1)")),
-            (Any, 1, &[Failed, Failed], Some("a task failed and the restart policy does not start it again: exit (1)")),
+            (Never, 0, &[Failed], Some("a task failed and the restart policy does not restart it: exit (1)")),
+            (Any, 1, &[Failed, Failed], Some("a task failed and the restart policy does not restart it: exit (1)")),
         ];
         for (condition, max_attempts, states, expected) in table {
             let mut service = replicated(1, UpdateState::Unknown);

@@ -7,12 +7,11 @@ use std::sync::Arc;
 use skep_proto::id::{OwnedServiceId, ServiceId};
 use skep_proto::v1::{Service, Task, TaskState, service_spec};
 use skep_state::State;
-
-use crate::defaults;
-use crate::nodes::is_lost;
-use crate::round::dirty::{Dirty, DirtyServices};
-use crate::round::draft::Draft;
-use crate::round::slot_key::{OwnedSlotKey, SlotKey, SlotSet};
+use skep_domain::round::slot_key::{OwnedSlotKey, SlotKey, SlotSet};
+use skep_domain::round::draft::Draft;
+use skep_domain::round::dirty::{Dirty, DirtyServices};
+use skep_domain::nodes::is_lost;
+use skep_domain::defaults;
 
 /// What this step keeps from round to round.
 #[derive(Debug, Default)]
@@ -137,7 +136,7 @@ fn reap(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize, slot_removed:
     // The state of the slot follows from its newest task, and from the one to which it returns if that is withdrawn.
     let is_needed = |task: &Task| {
         let newest = tasks.iter().find(|it| !it.withdrawn || it.deregistered_version == 0);
-        let last = tasks.iter().find(|it| !it.withdrawn && !it.is_held());
+        let last = tasks.iter().find(|it| !it.withdrawn && !it.is_prepared());
         !slot_removed && newest.into_iter().chain(last).any(|it| it.id == task.id)
     };
     // A successor that never had a node is no history.

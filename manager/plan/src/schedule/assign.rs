@@ -5,12 +5,12 @@ use std::sync::Arc;
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::{Service, Task, TaskSpec, TaskState, Wait};
 use skep_state::State;
+use skep_domain::round::draft::Draft;
+use skep_domain::volumes::written;
 
 use super::candidates::Candidates;
 use super::explain;
 use super::group::Group;
-use crate::orchestrate::handover::written;
-use crate::round::draft::Draft;
 
 impl Candidates {
     /// The index of a node in the table, if a task of the group can start there now.
@@ -65,7 +65,7 @@ impl Candidates {
         let status = Arc::new(draft.status(TaskState::Assigned, &message));
         for (task, node) in group.unbound.iter().zip(&chosen) {
             let node = self.table.id(*node);
-            match group.has_data || group.max_replicas != 0 || task.is_held() {
+            match group.has_data || group.max_replicas != 0 || task.is_prepared() {
                 true => draft.assign(task, node, &status),
                 false => draft.assign_last(task, node, &status),
             }
@@ -99,14 +99,14 @@ fn former_writer<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&
     })
 }
 
-/// A held task is placed beside the one that it replaces.
+/// A prepared task is placed beside the one that it replaces.
 fn earlier_in_slot<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
     let in_same_slot = |other: &&Arc<Task>| {
         other.id != task.id
             && other.slot == task.slot
             && other.service_id == task.service_id
             && other.occupies_node()
-            && !(task.is_held() && other.id == task.replaces().task_id)
+            && !(task.is_prepared() && other.id == task.replaces().task_id)
     };
     match task.slot {
         0 => view.tasks_of_node(node_id).find(in_same_slot),

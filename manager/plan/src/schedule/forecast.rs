@@ -7,17 +7,17 @@ use std::sync::Arc;
 use skep_proto::id::NodeId;
 use skep_proto::v1::{Node, Service, Task, Wait};
 use skep_state::State;
+use skep_domain::allocate::Pools;
+use skep_domain::volumes::{Mounters, VolumeAffinity};
 
 use super::group::{group_of, next_task};
 use super::table::{NodeTable, fits_without};
 use super::vacancies::{bookings_of_moves, bookings_of_restarts};
 use super::{data, explain};
-use crate::allocate::Pools;
-use crate::volumes::{Mounters, Site};
 
 /// Whether a blocked task is about to get a node without an action of a user: one whose tasks are stopping, or that is
 /// expected to answer again.
-pub(crate) fn opens_soon(view: &State, task: &Task) -> bool {
+pub(crate) fn is_schedulable_soon(view: &State, task: &Task) -> bool {
     if task.wait() == Wait::Address {
         let is_ending = |other: &Arc<Task>| other.occupies_node() && !other.in_service();
         return view.tasks_of_service(task.service_id()).any(|it| is_ending(it) && view.absent_node_of(it).is_none());
@@ -30,13 +30,13 @@ pub(crate) fn opens_soon(view: &State, task: &Task) -> bool {
         group.class.check(node).is_ok() && fits_without(view, node, &group, &full, &bookings, leaves)
     };
     let opens_at = |id: &NodeId| view.node(id).is_some_and(|node| opens(&node));
-    match (data::site(view, &Mounters::new(view), &group, task), task.node_id()) {
-        (Site::Moving(_), _) => true,
-        (Site::Blocked(_), _) => false,
+    match (data::affinity(view, &Mounters::new(view), &group, task), task.node_id()) {
+        (VolumeAffinity::Moving(_), _) => true,
+        (VolumeAffinity::Blocked(_), _) => false,
         (_, Some(own)) => opens_at(own),
-        (Site::Node(node, _), None) => opens_at(&node),
-        (Site::First(first), None) => first.nodes.iter().any(|node| opens_at(node)),
-        (Site::Anywhere, None) => view.nodes().any(opens),
+        (VolumeAffinity::Node(node, _), None) => opens_at(&node),
+        (VolumeAffinity::First(first), None) => first.nodes.iter().any(|node| opens_at(node)),
+        (VolumeAffinity::Anywhere, None) => view.nodes().any(opens),
     }
 }
 

@@ -8,10 +8,10 @@ use skep_proto::PublishedPort;
 use skep_proto::id::{NetworkId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, ServiceId};
 use skep_proto::v1::{Meta, Placement, PortConfig, Resources, Service, Task, TaskSpec, Wait};
 use skep_state::State;
+use skep_domain::allocate::{Pools, host_ports};
+use skep_domain::constraint::Class;
 
-use crate::allocate::{Pools, host_ports};
-use crate::constraint::Class;
-use crate::orchestrate::target::kept_task;
+use crate::slot_spec::kept_task;
 
 /// Pending tasks with the same requirements.
 #[derive(Clone)]
@@ -66,7 +66,7 @@ pub(super) enum Precedence {
 
 impl Precedence {
     pub(super) fn of(task: &Task) -> Self {
-        match task.replaces.as_ref().filter(|_| !task.is_held()) {
+        match task.replaces.as_ref().filter(|_| !task.is_prepared()) {
             Some(_) if matches!(task.wait(), Wait::None | Wait::Move) => Self::Follows,
             Some(replaces) if replaces.worked => Self::Returns,
             _ => Self::Other,
@@ -82,8 +82,8 @@ struct GroupKey<'a> {
     /// Allocated ports differ between the tasks of one specification.
     host_ports: Vec<u32>,
     networks: usize,
-    /// A held task is placed alone, because it may take the room of its predecessor.
-    held: Option<&'a str>,
+    /// A prepared task is placed alone, because it may take the room of its predecessor.
+    prepared: Option<&'a str>,
     /// See [`former_placement`].
     has_former_placement: bool,
 }
@@ -124,7 +124,7 @@ pub(super) fn groups<'a>(view: &State, tasks: impl IntoIterator<Item = &'a Arc<T
             spec_version: task.spec_version,
             host_ports,
             networks: task.networks.len(),
-            held: task.is_held().then_some(&task.id),
+            prepared: task.is_prepared().then_some(&task.id),
             has_former_placement: former_placement(view, task).is_some(),
         };
         let group = match groups.entry(key) {
@@ -162,7 +162,7 @@ pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
         bound: Vec::new(),
         ties: BTreeMap::new(),
         has_data: spec.container().exclusive_mounts().next().is_some()
-            || service.as_ref().is_some_and(|service| crate::volumes::reads_node_files(service.spec())),
+            || service.as_ref().is_some_and(|service| skep_domain::volumes::reads_node_files(service.spec())),
         volumes: spec.container.iter().flat_map(|c| c.volumes_of_node()).map(|m| m.source.clone()).collect(),
     })
 }
@@ -177,7 +177,7 @@ fn former_placement(view: &State, task: &Task) -> Option<Placement> {
     let (oldest, own) = (service.former_placements.first().filter(|_| keeps_spec)?, view.spec_of(task)?);
     let mut since = service.former_placements.iter().chain([service.spec().task().placement()]);
     let former = since.find(|it| *it == own.placement()).unwrap_or(oldest);
-    (!crate::volumes::has_data_outside(view, task, &Class::of(former))).then(|| former.clone())
+    (!skep_domain::volumes::has_data_outside(view, task, &Class::of(former))).then(|| former.clone())
 }
 
 /// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other

@@ -19,17 +19,18 @@ mod spread;
 mod table;
 mod vacancies;
 mod waiting;
+pub(crate) mod arrivals;
 
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_state::{Baseline, State};
+use skep_domain::round::draft::Draft;
+use skep_domain::round::dirty::since;
+use skep_domain::allocate::Pools;
+use skep_domain::volumes::Mounters;
 
-use crate::allocate::Pools;
-use crate::round::dirty::since;
-use crate::round::draft::Draft;
-use crate::volumes::Mounters;
 use candidates::Candidates;
-pub(crate) use forecast::{opens_soon, why_no_node};
+pub(crate) use forecast::{is_schedulable_soon, why_no_node};
 use group::{Precedence, groups};
 use parked::{ParkedTasks, Trigger};
 pub(crate) use rebalance::{relocations, relocations_of_all};

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::id::NetworkId;
+use skep_domain::constraint::spread_value;
 
 use super::column::{Column, exchange};
 use super::group::{Group, Needs};
 use super::table::{NodeTable, Rank};
-use crate::constraint::spread_value;
 
 /// For groups with the same class and the same preferences.
 #[derive(Debug, Default)]
@@ -30,11 +30,11 @@ pub(super) struct Ranking {
 struct Member {
     /// The node's value for each preference.
     values: Vec<Arc<str>>,
-    standing: NodeStanding,
+    score: NodeScore,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct NodeStanding {
+struct NodeScore {
     rank: Rank,
     /// The tasks of other nodes count for their branches, too.
     may_suit: bool,
@@ -84,7 +84,7 @@ impl Ranking {
     }
 
     fn read(&mut self, table: &NodeTable, group: &Group<'_>, full: &[&NetworkId], at: usize) {
-        let new = (at < table.len() && group.class.check(table.node(at)).is_ok()).then(|| NodeStanding {
+        let new = (at < table.len() && group.class.check(table.node(at)).is_ok()).then(|| NodeScore {
             rank: table.rank(at, self.failing.binary_search(&at).is_ok()),
             may_suit: table.refusal(at, group, full).is_none(),
         });
@@ -95,15 +95,15 @@ impl Ranking {
         let current = || group.spread.iter().map(|label| spread_value(table.node(at), label));
         let mut old = self.members.replace(at, None);
         if let Some(left) = old.take_if(|old| new.is_none() || !old.values.iter().map(|value| &**value).eq(current())) {
-            self.root.replace(&left.values, Some(left.standing), None);
+            self.root.replace(&left.values, Some(left.score), None);
         }
-        let Some(standing) = new else { return };
-        let before = old.as_ref().map(|old| old.standing);
+        let Some(score) = new else { return };
+        let before = old.as_ref().map(|old| old.score);
         let values = old.map_or_else(|| current().map(Arc::from).collect(), |old| old.values);
         if before != new {
             self.root.replace(&values, before, new);
         }
-        self.members.replace(at, Some(Member { values, standing }));
+        self.members.replace(at, Some(Member { values, score }));
     }
 }
 
@@ -117,8 +117,8 @@ impl Branch {
     }
 
     /// Adds, changes or removes a node. `values`: those for the remaining preferences.
-    fn replace(&mut self, values: &[Arc<str>], old: Option<NodeStanding>, new: Option<NodeStanding>) {
-        let tasks = |node: Option<NodeStanding>| node.map_or(0, |node| node.rank.tasks_of_service);
+    fn replace(&mut self, values: &[Arc<str>], old: Option<NodeScore>, new: Option<NodeScore>) {
+        let tasks = |node: Option<NodeScore>| node.map_or(0, |node| node.rank.tasks_of_service);
         self.tasks = self.tasks + tasks(new) - tasks(old);
         let Some((value, rest)) = values.split_first() else {
             old.iter().for_each(|old| _ = self.nodes.remove(&old.rank));

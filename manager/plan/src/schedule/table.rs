@@ -11,12 +11,12 @@ use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, Node, NodeState, PortConfig, Resources, Task};
 use skep_state::{NodeBaseline, NodeCounts, State, changed_keys};
+use skep_domain::services::slots::is_live;
+use skep_domain::facts::{Taint, taint};
+use skep_domain::defaults::TASKS_PER_NODE;
+use skep_domain::nodes::{machine_answers, node_state};
 
 use super::group::{Group, reservation};
-use crate::defaults::TASKS_PER_NODE;
-use crate::facts::{Taint, taint};
-use crate::nodes::{machine_answers, node_state};
-use crate::orchestrate::slots::is_live;
 
 /// Number of failures of a service on a node within [`FAILURE_WINDOW`] after which the scheduler avoids the node.
 pub(super) const FAILURES: usize = 5;
@@ -445,7 +445,7 @@ impl Row {
             row.reserve(usage.reserved);
             row.tasks = usage.tasks;
             row.host_ports.extend(usage.host_ports.keys());
-            for new in usage.held.iter().filter_map(|id| view.task(id)) {
+            for new in usage.prepared.iter().filter_map(|id| view.task(id)) {
                 view.yielding_predecessor(&new).into_iter().for_each(|old| row.share(view, &old, &new));
             }
         }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::{NetworkAttachmentConfig, Node, PortConfig, Resources, Service, Task};
 use skep_state::State;
+use skep_domain::volumes::{Mounters, VolumeAffinity};
+use skep_domain::allocate::{networks_of, shortage};
 
 use super::group::{Group, group_of, next_task, next_task_after_move};
 use super::table::{Booking, Bookings, NodeTable, fits_without};
 use super::{data, explain};
-use crate::allocate::{networks_of, shortage};
-use crate::moves::arrivals;
-use crate::volumes::{Mounters, Site};
+use crate::schedule::arrivals;
 
 /// The room that nodes have left, after the tasks that were given a node so far.
 pub(crate) struct Vacancies<'v> {
@@ -107,7 +107,7 @@ pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Boo
             && let Some(booking) = Booking::of(&group)
             && view
                 .node(target)
-                .is_some_and(|node| fits_without(view, &node, &group, &[], &Bookings::new(), Task::is_held))
+                .is_some_and(|node| fits_without(view, &node, &group, &[], &Bookings::new(), Task::is_prepared))
         {
             bookings.insert((target.to_owned(), task.id().to_owned()), booking);
         }
@@ -119,12 +119,12 @@ pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Boo
 pub(super) fn bookings_of_restarts(view: &State, except: &[(&Service, u64)]) -> Bookings {
     let (mounters, mut bookings) = (Mounters::new(view), Bookings::new());
     // After its delay, a task is assigned or blocked.
-    for task in view.pending_tasks().filter(|task| task.not_before_ns != 0 && !task.is_blocked() && !task.is_held()) {
+    for task in view.pending_tasks().filter(|task| task.not_before_ns != 0 && !task.is_blocked() && !task.is_prepared()) {
         if !is_in_slots(task, except)
             && let Some(group) = group_of(view, task)
             && let Some(booking) = Booking::of(&group)
         {
-            for node_id in nodes_to_book(view, task, data::site(view, &mounters, &group, task)) {
+            for node_id in nodes_to_book(view, task, data::affinity(view, &mounters, &group, task)) {
                 bookings.insert((node_id, task.id().to_owned()), booking.clone());
             }
         }
@@ -151,14 +151,14 @@ fn group_for<'a>(view: &State, next: &'a Task) -> Option<Group<'a>> {
 
 /// A task keeps its capacity where it has run, or else a waiting task of another stack could take it for good. A move
 /// may fail, so it needs both nodes.
-pub(super) fn nodes_to_book(view: &State, task: &Task, site: Site) -> Vec<OwnedNodeId> {
-    match site {
-        Site::Node(node_id, _) => vec![node_id],
-        Site::Moving(name) => {
+pub(super) fn nodes_to_book(view: &State, task: &Task, affinity: VolumeAffinity) -> Vec<OwnedNodeId> {
+    match affinity {
+        VolumeAffinity::Node(node_id, _) => vec![node_id],
+        VolumeAffinity::Moving(name) => {
             let record = view.volume(VolumeId::new(&name)).and_then(|volume| volume.moving.clone());
             record.into_iter().flat_map(|it| [it.source_node_id.into(), it.target_node_id.into()]).collect()
         }
-        Site::Anywhere => {
+        VolumeAffinity::Anywhere => {
             let earlier: Vec<_> = match task.node_id() {
                 Some(node) => view.tasks_of_node(node).filter(|it| it.service_id == task.service_id).collect(),
                 None => view.tasks_of_slot(task.service_id(), task.slot).collect(),
@@ -171,6 +171,6 @@ pub(super) fn nodes_to_book(view: &State, task: &Task, site: Site) -> Vec<OwnedN
             let node = last.filter(|it| it.spec_version == task.spec_version).and_then(|it| it.node_id());
             node.map(ToOwned::to_owned).into_iter().collect()
         }
-        Site::First(_) | Site::Blocked(_) => Vec::new(),
+        VolumeAffinity::First(_) | VolumeAffinity::Blocked(_) => Vec::new(),
     }
 }

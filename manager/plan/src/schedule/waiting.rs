@@ -7,6 +7,9 @@ use std::sync::Arc;
 use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1::Task;
 use skep_state::State;
+use skep_domain::round::draft::Draft;
+use skep_domain::allocate::Pools;
+use skep_domain::volumes::{Mounters, VolumeAffinity};
 
 use super::candidates::MAX_INDEXES;
 use super::group::{Group, Precedence, group_of, groups};
@@ -14,9 +17,6 @@ use super::parked::{ParkedTasks, Parking, Queue, Trigger};
 use super::table::Booking;
 use super::vacancies::{bookings_of_moves, nodes_to_book};
 use super::{Candidates, data, explain};
-use crate::allocate::Pools;
-use crate::round::draft::Draft;
-use crate::volumes::{Mounters, Site};
 
 /// Separates the tasks that a round has to try from those that wait.
 pub(super) struct Triage<'a, 'm> {
@@ -51,22 +51,22 @@ impl Triage<'_, '_> {
 
     /// Parks a task that waits for its restart delay, or keeps capacity during a move.
     fn park_if_delayed(&mut self, draft: &mut Draft<'_>, group: &Group<'_>, task: &Arc<Task>) {
-        let (booking, mut inputs) = (Booking::of(group).filter(|_| !task.is_held()), BTreeSet::new());
-        let site = match booking {
-            Some(_) => data::traced_site(self.view, self.mounters, group, task, &mut inputs),
-            None => Site::Anywhere,
+        let (booking, mut inputs) = (Booking::of(group).filter(|_| !task.is_prepared()), BTreeSet::new());
+        let affinity = match booking {
+            Some(_) => data::traced_affinity(self.view, self.mounters, group, task, &mut inputs),
+            None => VolumeAffinity::Anywhere,
         };
-        let mut triggers: Vec<Trigger> = inputs.into_iter().map(Trigger::Site).collect();
+        let mut triggers: Vec<Trigger> = inputs.into_iter().map(Trigger::Affinity).collect();
         if task.not_before() > draft.now {
             triggers.push(Trigger::Time(task.not_before()));
-        } else if let (Site::Moving(_), Some((wait, why))) = (&site, data::obstacle(&site)) {
+        } else if let (VolumeAffinity::Moving(_), Some((wait, why))) = (&affinity, data::obstacle(&affinity)) {
             triggers.extend((!shows(task, &why)).then_some(Trigger::NextRound));
             explain::block(draft, task, wait, &why);
         } else {
             return;
         }
         let bookings =
-            nodes_to_book(self.view, task, site).into_iter().filter_map(|id| Some((id, booking.clone()?))).collect();
+            nodes_to_book(self.view, task, affinity).into_iter().filter_map(|id| Some((id, booking.clone()?))).collect();
         self.parked.park(self.view, task, Parking { triggers, bookings });
     }
 
@@ -98,15 +98,15 @@ impl Triage<'_, '_> {
                 continue;
             }
             let mut inputs = BTreeSet::new();
-            let site = data::traced_site(view, self.mounters, &group, task, &mut inputs);
-            let triggers = match (data::obstacle(&site), task.node_id(), site) {
+            let affinity = data::traced_affinity(view, self.mounters, &group, task, &mut inputs);
+            let triggers = match (data::obstacle(&affinity), task.node_id(), affinity) {
                 (Some((_, why)), ..) => shows(task, &why).then(Vec::new),
                 (None, Some(node_id), _) => self.await_node(&group, &full, task, node_id.to_owned()),
-                (None, None, Site::Node(node_id, name)) => {
+                (None, None, VolumeAffinity::Node(node_id, name)) => {
                     group.ties.insert(task.slot, name);
                     self.await_node(&group, &full, task, node_id)
                 }
-                (None, None, Site::First(first)) => self.await_one_of(&group, &full, task, &first.nodes),
+                (None, None, VolumeAffinity::First(first)) => self.await_one_of(&group, &full, task, &first.nodes),
                 (None, None, _) => {
                     last_queue.take_if(|queue| {
                         queue.message != task.status().message || queue.precedence != Precedence::of(task)
@@ -117,9 +117,9 @@ impl Triage<'_, '_> {
             };
             let Some(mut triggers) = triggers else { continue };
             // The room of its predecessor may come to suffice, also if that task has no node yet.
-            let old = task.is_held().then(|| view.task(task.replaces().task_id())).flatten();
+            let old = task.is_prepared().then(|| view.task(task.replaces().task_id())).flatten();
             triggers.extend(old.map(|old| old.node_id().map_or(Trigger::NextRound, |id| Trigger::Node(id.to_owned()))));
-            triggers.extend(inputs.into_iter().map(Trigger::Site));
+            triggers.extend(inputs.into_iter().map(Trigger::Affinity));
             triggers.extend(group.networks.iter().map(|&id| match full.contains(&id) {
                 true => Trigger::FreeAddress(id.to_owned()),
                 false => Trigger::FullNetwork(id.to_owned()),

@@ -1,61 +1,44 @@
 //! Keeps a copy of volumes on a second node, the standby, and decides when that takes over.
 //!
-//! The managers measure no time for safety. The standby alone grants the owner's lease, and waits for its end. They
-//! only say whether the owner needs one, so the volumes stay in use without a quorum, and also without a standby.
+//! The managers measure no time for safety. The standby alone grants the primary's lease, and waits for its end. They
+//! only say whether the primary needs one, so the volumes stay in use without a quorum, and also without a standby.
 //!
 //! # Walk: a standby copy
 //!
 //! 1. The volumes that services tie together get into one subvolume of btrfs: when they are created
 //!    (`worker/engine/src/volumes/subvolumes.rs`), or by a move within their node.
 //! 2. The planner chooses a standby on which their services can run (`manager/plan/src/standby/group.rs`).
-//! 3. Each second, the standby asks for a snapshot (`worker/src/standby/copy.rs`). The owner sends what the kernel
+//! 3. Each second, the standby asks for a snapshot (`worker/src/standby/copy.rs`). The primary sends what the kernel
 //!    names as changed (`worker/transfer/src/snapshot/`). After a complete pass, the standby takes a snapshot, too.
-//! 4. For an automatic failover, the planner begins a *term* (`manager/plan/src/standby/pair.rs`). The owner limits
+//! 4. For an automatic failover, the planner begins an *epoch* (`manager/domain/src/volumes/pair.rs`). The primary limits
 //!    the life of its containers (`worker/runtime/src/shim/fence.rs`), and then asks the standby for a lease. Once the
-//!    standby has reported such a request, the owner is *fenced*. If the owner gets no answers, the term ends.
+//!    standby has reported such a request, the primary is *fenced*. If the primary gets no answers, the epoch ends.
 //! 5. A failover is a move that adopts the standby's copy. The standby grants no further lease, and completes its pass
-//!    when the last one has ended (`worker/lifecycle/src/standby.rs`). The return of the owner cancels the move.
-//! 6. The former owner learns from its stamp that its copy is superseded, and gives it another name.
+//!    when the last one has ended (`worker/lifecycle/src/standby.rs`). The return of the primary cancels the move.
+//! 6. The former primary learns from its data version that its copy is superseded, and gives it another name.
 
-mod eligibility;
 mod group;
 mod orders;
-mod pair;
 
-use skep_proto::formats::STANDBY;
 use skep_proto::id::OwnedTaskId;
-use skep_proto::v1::{Standby, StandbyView, Volume};
-use skep_state::State;
+use skep_proto::v1::{Standby, Volume};
+use skep_domain::volumes::pair::{Pair, answers, view};
+use skep_domain::volumes::moves::with_record;
+use skep_domain::round::draft::Draft;
+use skep_domain::volumes::Mounters;
 
-use crate::moves::with_record;
-use crate::round::draft::Draft;
-use crate::volumes::Mounters;
-pub(crate) use eligibility::require_eligible;
 use group::StandbyStep;
 pub(crate) use group::{Unprotected, groups};
 pub(crate) use orders::{affected_nodes, needs_image, orders};
-pub(crate) use pair::{Pair, answers, failover_of, is_dispensable, unsupported_reason};
-
-/// What clients learn about the standby of a volume. `None`: it needs none.
-pub(crate) fn view(state: &State, volume: &Volume) -> Option<StandbyView> {
-    let Some(pair) = Pair::of(state, volume) else { return volume.wanted_failover().map(|_| StandbyView::default()) };
-    Some(StandbyView {
-        node_id: pair.standby.node_id.clone(),
-        hostname: pair.standby_name(),
-        is_current: pair.is_current(),
-        content_ns: pair.content_at().filter(|_| !pair.is_current()).unwrap_or_default().as_ns(),
-        is_automatic: pair.is_fenced(),
-    })
-}
 
 /// The planner's step. Few volumes have a standby, so no changes are tracked.
 pub(crate) fn run(draft: &mut Draft<'_>, ids: &mut dyn FnMut() -> OwnedTaskId) {
-    if draft.state.volumes_with_standby().next().is_none() || !draft.state.knows(STANDBY) {
+    if draft.state.volumes_with_standby().next().is_none() {
         return;
     }
     let view = draft.state.clone();
     for pair in Pair::all(&view) {
-        let next = pair.with_next_term(draft.now);
+        let next = pair.with_next_epoch(draft.now);
         store(draft, pair.volumes.iter().copied(), Some(&next));
     }
     let view = draft.state.clone();
@@ -63,7 +46,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, ids: &mut dyn FnMut() -> OwnedTaskId) {
     for (first, group) in groups(&view, &mounters) {
         let Ok(group) = group else {
             // Its services can't follow a failover, so a lease could only stop them.
-            if view.node(first.node_id()).is_some_and(|owner| answers(&owner)) && first.moving.is_none() {
+            if view.node(first.node_id()).is_some_and(|primary| answers(&primary)) && first.moving.is_none() {
                 let ended = first.standby.as_ref().map(|standby| standby.ended_at(draft.now.as_ns()));
                 store(draft, [first].into_iter(), ended.as_ref());
             }

@@ -54,7 +54,7 @@ impl Availability {
     }
 
     pub(super) fn check_stops(&mut self, commit: &Commit, view: ClusterView<'_>, violations: &mut Violations) {
-        for (pid, process) in view.world.processes.iter().enumerate().filter(|(_, it)| it.runs()) {
+        for (pid, process) in view.world.processes.iter().enumerate().filter(|(_, process)| process.runs()) {
             if view.state.task(process.task().id()).is_some_and(|task| is_withdrawn(&task))
                 && self.withdrawn.insert(pid)
                 && let Some(service) = view.service_of(process)
@@ -78,8 +78,8 @@ impl Availability {
         if !is_evicted && !is_moved && placed_successors(process, view).any(|task| is_downloading(task, view)) {
             violations.add(Violation::StoppedBeforeImage, process);
         }
-        let mut others = view.world.processes_of(service).filter(|it| it.task().id != process.task().id);
-        let works = |it: &TaskProcess| !it.workload.is_broken() && (it.serves(view.now) || has_just_ended(it, view));
+        let mut others = view.world.processes_of(service).filter(|other| other.task().id != process.task().id);
+        let works = |other: &TaskProcess| !other.workload.is_broken() && (other.serves(view.now) || has_just_ended(other, view));
         if !is_evicted && must_start_first(process, service) && !others.any(works) {
             violations.add(Violation::StoppedFirst, process);
         }
@@ -97,20 +97,20 @@ impl Availability {
         let stopped = |gap: &Gap| &view.world.processes[gap.pid];
         for gap in &self.gaps {
             let process = stopped(gap);
-            let has_successor = view.world.running().any(|it| it.slot() == process.slot());
+            let has_successor = view.world.running().any(|other| other.slot() == process.slot());
             if gap.needs_successor && view.now.since(gap.since) > MAX_GAP && !has_successor {
                 violations.add(Violation::NoSuccessor, format_args!("{process} was stopped {MAX_GAP:?} ago"));
             }
             let charged = self.gaps.iter().filter(|gap| gap.needs_budget).map(stopped);
-            let charged = charged.filter(|it| it.task().service_id == process.task().service_id);
-            let slots = charged.filter(|it| has_placed_successor(it, view)).unique_by(|it| it.slot()).collect_vec();
+            let charged = charged.filter(|other| other.task().service_id == process.task().service_id);
+            let slots = charged.filter(|other| has_placed_successor(other, view)).unique_by(|other| other.slot()).collect_vec();
             if view.service_of(process).is_some_and(|service| slots.len() > budget(service)) {
                 violations.add(Violation::OverBudget, slots.iter().join(", "));
             }
         }
     }
 
-    /// A broken version is never proven, so it gets no further than the slots that try it first.
+    /// A broken version is never verified, so it gets no further than the slots that try it first.
     pub(super) fn check_start(
         &mut self,
         new: &TaskProcess,
@@ -118,17 +118,17 @@ impl Availability {
         view: ClusterView<'_>,
         violations: &mut Violations,
     ) {
-        let Some(service) = view.service_of(new).filter(|it| new.workload.is_broken() && !it.is_job()) else { return };
-        let Some(old) = earlier.iter().rfind(|it| it.slot() == new.slot()) else { return };
+        let Some(service) = view.service_of(new).filter(|service| new.workload.is_broken() && !service.is_job()) else { return };
+        let Some(old) = earlier.iter().rfind(|process| process.slot() == new.slot()) else { return };
         let changed = UnixTime::from_ns(service.revision_ns);
-        let was_working = old.workload.program.is_flawless()
+        let was_working = old.workload.program.is_healthy()
             && old.started + REACTION_TIME < changed
             && (old.runs() || old.has_ended_after(changed));
-        let is_excused = update_configs(service).any(|it| it.failure_action() == FailureAction::Continue)
+        let is_excused = update_configs(service).any(|config| config.failure_action() == FailureAction::Continue)
             || new.task().meta().created_at() < changed
             // During an outage, the old version answers with errors too.
             || new.workload.program == Behaviour::Errors && view.world.routers.had_outage
-            || !view.world.is_calm_since(changed - REACTION_TIME);
+            || !view.world.is_fault_free_since(changed - REACTION_TIME);
         if was_working && !is_excused {
             let count = self.casualties.entry((service.id.clone(), service.revision)).or_default();
             *count += 1;
@@ -145,19 +145,19 @@ impl Gap {
     /// A gap ends when another process of its slot serves or has failed, or when the circumstances change.
     fn is_open(&self, view: ClusterView<'_>) -> bool {
         let stopped = &view.world.processes[self.pid];
-        let Some(service) = view.service_of(stopped).filter(|it| it.yields_to.is_empty()) else { return false };
-        let mut others = view.world.processes_of(service).filter(|it| it.task().id != stopped.task().id);
-        let closes = |it: &TaskProcess| {
-            let has_failed = it.has_ended_after(self.since - REACTION_TIME) && !it.has_ended_as(End::Stopped);
+        let Some(service) = view.service_of(stopped).filter(|service| service.yields_to.is_empty()) else { return false };
+        let mut others = view.world.processes_of(service).filter(|other| other.task().id != stopped.task().id);
+        let closes = |other: &TaskProcess| {
+            let has_failed = other.has_ended_after(self.since - REACTION_TIME) && !other.has_ended_as(End::Stopped);
             // It misses its readiness timeout, and the user has asked to go on after failures.
-            let is_given_up = it.workload.program == Behaviour::Warming
+            let is_given_up = other.workload.program == Behaviour::Warming
                 && update_configs(service).any(|config| config.failure_action() == FailureAction::Continue);
-            it.serves(view.now) || has_failed || it.runs() && (it.workload.is_broken() || is_given_up)
+            other.serves(view.now) || has_failed || other.runs() && (other.workload.is_broken() || is_given_up)
         };
         self.intent == intent(service, view)
-            && view.world.is_calm_since(self.since)
+            && view.world.is_fault_free_since(self.since)
             && is_slot_needed(stopped, service, view)
-            && !others.any(|it| it.slot() == stopped.slot() && closes(it))
+            && !others.any(|other| other.slot() == stopped.slot() && closes(other))
     }
 }
 
@@ -169,11 +169,11 @@ fn intent(service: &Service, view: ClusterView<'_>) -> (u64, usize, usize) {
 /// A replica that can run anywhere does not wait for a machine that is gone.
 pub(super) fn check_failover(view: ClusterView<'_>, last_intervention: UnixTime, violations: &mut Violations) {
     let is_movable =
-        |task: &Task| task.slot != 0 && view.state.spec_of(task).is_some_and(|it| it.container().mounts.is_empty());
+        |task: &Task| task.slot != 0 && view.state.spec_of(task).is_some_and(|spec| spec.container().mounts.is_empty());
     let is_lasting = view.now.since(last_intervention) > MAX_GAP;
     for machine in view.world.machines.values().filter(|machine| is_lasting && machine.is_unreachable) {
         if let Some(task) =
-            view.state.tasks().find(|it| it.node_id == machine.name && !is_withdrawn(it) && is_movable(it))
+            view.state.tasks().find(|task| task.node_id == machine.name && !is_withdrawn(task) && is_movable(task))
         {
             violations.add(Violation::NoFailover, &task.name);
         }
@@ -183,11 +183,11 @@ pub(super) fn check_failover(view: ClusterView<'_>, last_intervention: UnixTime,
 /// Whether the managers knew that the process worked, and its service still needs the slot.
 fn is_voluntary(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
     process.serves(view.now - Duration::from_secs(2))
-        && process.workload.program.is_flawless()
+        && process.workload.program.is_healthy()
         && !service.is_job()
         && service.yields_to.is_empty()
         && is_slot_needed(process, service, view)
-        && view.world.is_calm_since(view.now - REACTION_TIME)
+        && view.world.is_fault_free_since(view.now - REACTION_TIME)
 }
 
 fn is_slot_needed(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
@@ -199,8 +199,8 @@ fn is_slot_needed(process: &TaskProcess, service: &Service, view: ClusterView<'_
 /// Whether none of the reasons applies for which start-first may become stop-first.
 fn must_start_first(process: &TaskProcess, service: &Service) -> bool {
     let task = service.spec().task();
-    update_configs(service).all(|it| it.order() == UpdateOrder::StartFirst)
-        && update_configs(service).all(|it| it.failure_action() != FailureAction::Continue)
+    update_configs(service).all(|config| config.order() == UpdateOrder::StartFirst)
+        && update_configs(service).all(|config| config.failure_action() != FailureAction::Continue)
         && service.spec().replicas() == Some(1)
         && !(service.labels().contains_key("skep.update") && reserved_memory(task) > 0)
         && process.workload.volume.is_none()
@@ -219,7 +219,7 @@ fn has_placed_successor(process: &TaskProcess, view: ClusterView<'_>) -> bool {
 
 fn placed_successors<'a>(process: &'a TaskProcess, view: ClusterView<'a>) -> impl Iterator<Item = &'a Task> {
     let tasks = view.state.tasks_of_service(process.task().service_id()).map(|task| &**task);
-    tasks.filter(|it| SlotId::of(it) == process.slot() && !is_withdrawn(it) && it.observed() >= TaskState::Assigned)
+    tasks.filter(|task| SlotId::of(task) == process.slot() && !is_withdrawn(task) && task.observed() >= TaskState::Assigned)
 }
 
 fn is_downloading(task: &Task, view: ClusterView<'_>) -> bool {

@@ -21,7 +21,7 @@ pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, violatio
     }
     let conditions = managers::status(view.state, view.now);
     let kinds_of = |name: &str| -> Vec<Kind> {
-        conditions.iter().filter(|it| it.subject().name == name).map(Condition::kind).collect()
+        conditions.iter().filter(|condition| condition.subject().name == name).map(Condition::kind).collect()
     };
     for machine in view.world.machines.values().filter(|machine| machine.last_event < since) {
         check_machine(machine, &kinds_of(&machine.name), violations);
@@ -43,8 +43,8 @@ pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, violatio
     };
     let is_steady =
         |process: &TaskProcess| process.started < since && !process.has_ended_after(since) && !has_just_left(process);
-    for service in view.services().filter(|it| !it.is_job() && it.meta().updated_at() < since) {
-        if view.world.is_calm_since(since) && view.world.processes_of(service).all(is_steady) {
+    for service in view.services().filter(|service| !service.is_job() && service.meta().updated_at() < since) {
+        if view.world.is_fault_free_since(since) && view.world.processes_of(service).all(is_steady) {
             check_service(service, &kinds_of(service.name()), view, violations);
         }
     }
@@ -56,7 +56,7 @@ fn check_machine(machine: &NodeMachine, kinds: &[Kind], violations: &mut Violati
         (false, true) => violations.add(Violation::FalseCondition, format_args!("{} is not {fault}", machine.name)),
         _ => {}
     };
-    compare("absent", !machine.is_connected(), kinds.iter().any(|it| matches!(it, Kind::Down | Kind::Disconnected)));
+    compare("absent", !machine.is_connected(), kinds.iter().any(|kind| matches!(kind, Kind::Down | Kind::Disconnected)));
     if machine.is_connected() {
         compare("full", machine.disk.is_full, kinds.contains(&Kind::DiskFull));
     }
@@ -71,7 +71,7 @@ fn check_service(service: &Service, kinds: &[Kind], view: ClusterView<'_>, viola
     let routers = &view.world.routers;
     let failing: Vec<bool> = routers
         .targets_of(&service.id, &view.world.processes)
-        .map(|(it, _)| routers.failing_for(it, view.now).is_some())
+        .map(|(process, _)| routers.failing_for(process, view.now).is_some())
         .collect();
     let is_visited = routers.entry.as_ref().is_none_or(|entry| view.world.machines.contains_key(entry));
     match kinds.contains(&Kind::RequestsFail) {
@@ -83,7 +83,7 @@ fn check_service(service: &Service, kinds: &[Kind], view: ClusterView<'_>, viola
         }
         _ => {}
     }
-    let is_complete = wanted > 0 && view.current_processes(service).filter(|it| it.serves(view.now)).count() >= wanted;
+    let is_complete = wanted > 0 && view.current_processes(service).filter(|process| process.serves(view.now)).count() >= wanted;
     let shortage = kinds.iter().find(|kind| matches!(kind, Kind::Failed | Kind::Degraded | Kind::Starting));
     if let Some(kind) = shortage.filter(|_| is_complete) {
         violations.add(Violation::FalseCondition, format_args!("{name} is {kind:?}, but all its tasks serve"));

@@ -7,7 +7,7 @@ use skep_proto::id::NetworkId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateOrder, UpdateState};
 
-use super::view::{has_flawless_program, has_host_port, volume_of};
+use super::view::{has_healthy_program, has_host_port, volume_of};
 use super::{ClusterView, Violation, Violations};
 use crate::managers::{Commit, Proposer};
 use crate::script::{MachineEvent, NETWORK, ScriptStep, UserRequest};
@@ -51,7 +51,7 @@ impl Convergence {
             violations.add(Violation::Endless, format_args!("the removal of {}", service.name()));
         }
         let deployments = view.state.stacks().flat_map(|stack| &stack.deployments);
-        for deployment in deployments.filter(|it| it.result() == DeploymentResult::Deploying) {
+        for deployment in deployments.filter(|deployment| deployment.result() == DeploymentResult::Deploying) {
             violations.add(Violation::Endless, format_args!("the deployment of revision {}", deployment.number));
         }
         for process in view.world.running().filter(|process| is_unwanted(process, view)) {
@@ -73,12 +73,12 @@ impl Convergence {
         violations: &mut Violations,
     ) {
         let has_just_succeeded =
-            |it: &TaskProcess| it.has_ended_as(End::Succeeded) && it.has_ended_after(view.now - COMMIT_TIME);
+            |process: &TaskProcess| process.has_ended_as(End::Succeeded) && process.has_ended_after(view.now - COMMIT_TIME);
         for deployment in view.state.stacks().flat_map(|stack| &stack.deployments) {
             if deployment.result() == DeploymentResult::Failed
                 && self.failed_deployments.insert(deployment.started_ns)
                 && last_intervention <= deployment.started_at()
-                && view.world.is_calm_since(deployment.started_at())
+                && view.world.is_fault_free_since(deployment.started_at())
                 && !(self.was_disk_full || self.had_outage)
                 // The managers may have decided while the job still used its resources.
                 && !view.world.processes.iter().any(has_just_succeeded)
@@ -104,12 +104,12 @@ impl Convergence {
         };
         let has_address = task.networks.is_empty() || promised_addresses(view) <= MAX_USED_ADDRESSES;
         let restarts = task.restart().condition() != RestartCondition::None && task.restart().max_attempts == 0;
-        has_node && has_address && restarts && has_flawless_program(service) && service.yields_to.is_empty()
+        has_node && has_address && restarts && has_healthy_program(service) && service.yields_to.is_empty()
     }
 
     fn check_pause(&self, service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
         let began = service.update_status().started_at().min(UnixTime::from_ns(service.spec_ns));
-        let was_killed = |it: &TaskProcess| it.has_ended_as(End::Killed) && it.has_ended_after(began);
+        let was_killed = |process: &TaskProcess| process.has_ended_as(End::Killed) && process.has_ended_after(began);
         let is_excused = self.was_disk_full || self.had_outage || self.is_data_in_doubt;
         if !is_excused && !view.current_processes(service).any(was_killed) {
             violations.add(Violation::NeedlessPause, service.name());
@@ -128,7 +128,7 @@ pub(super) fn check_plan(commit: &Commit, violations: &mut Violations) {
 fn check_service(service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
     let (name, wanted) = (service.name(), view.wanted(service));
     let counts =
-        |it: &&TaskProcess| if service.is_job() { it.has_ended_as(End::Succeeded) } else { it.serves(view.now) };
+        |process: &&TaskProcess| if service.is_job() { process.has_ended_as(End::Succeeded) } else { process.serves(view.now) };
     let working = view.current_processes(service).filter(counts).count();
     let running = view.world.processes_of(service).filter(|process| process.runs()).count();
     let is_updating = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted);
@@ -147,11 +147,11 @@ fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     let node = process.node();
     // A task stays with its volume, which an earlier version may have brought there.
     let earlier =
-        service.history.iter().filter_map(|it| it.spec.as_ref()).filter(|_| process.workload.volume.is_some());
+        service.history.iter().filter_map(|revision| revision.spec.as_ref()).filter(|_| process.workload.volume.is_some());
     let mut specs = earlier.map(|spec| spec.task()).chain([service.spec().task(), &process.workload.spec]);
     let is_allowed = specs.any(|spec| view.allows(spec, node));
     // A service that asks for start-first keeps its task until another node has room.
-    let starts_first = service.spec().update.is_some_and(|it| it.order() == UpdateOrder::StartFirst);
+    let starts_first = service.spec().update.is_some_and(|config| config.order() == UpdateOrder::StartFirst);
     let mut slot = view.state.tasks_of_slot(service.id(), process.task().slot);
     let awaits_room = starts_first && slot.any(|task| task.observed() <= TaskState::Pending);
     (view.is_drained(node) || !is_allowed) && !service.is_job() && !awaits_room
@@ -167,7 +167,7 @@ fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
         state => task.node_id == node && state <= TaskState::Running,
     };
     let tasks: Vec<_> = view.state.tasks().filter(|task| takes_room(task)).collect();
-    let used: i64 = tasks.iter().filter_map(|task| view.state.spec_of(task)).map(|it| reserved_memory(&it)).sum();
+    let used: i64 = tasks.iter().filter_map(|task| view.state.spec_of(task)).map(|spec| reserved_memory(&spec)).sum();
     let replicas = tasks.iter().filter(|task| task.service_id == service.id).count() as u64;
     used + reserved_memory(spec) <= MEMORY_BYTES
         && (!has_host_port(service) || tasks.iter().all(|task| task.host_ports.is_empty()))

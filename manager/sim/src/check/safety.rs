@@ -43,10 +43,10 @@ impl Safety {
             }
             ScriptStep::Machine(MachineEvent::Reset, _) => self.was_disk_reset = true,
             ScriptStep::Restore => {
-                let is_known = |it: &TaskProcess| {
-                    view.state.task(it.task().id()).is_some_and(|task| task.occupies_node() && !task.is_held())
+                let is_known = |process: &TaskProcess| {
+                    view.state.task(process.task().id()).is_some_and(|task| task.occupies_node() && !task.is_prepared())
                 };
-                self.forgotten.extend(view.world.processes.iter().positions(|it| !is_known(it)));
+                self.forgotten.extend(view.world.processes.iter().positions(|process| !is_known(process)));
                 self.first_after_restore = view.world.processes.len();
             }
             _ => {}
@@ -57,13 +57,13 @@ impl Safety {
         let specs = specs.collect_vec();
         let names = specs.iter().map(|spec| spec.annotations().name.clone());
         self.companions.extend(names.clone().cartesian_product(names));
-        let spread = specs.iter().filter(|it| it.replicas().map_or(!it.is_job(), |replicas| replicas > 1));
+        let spread = specs.iter().filter(|spec| spec.replicas().map_or(!spec.is_job(), |replicas| replicas > 1));
         self.per_node.extend(spread.filter_map(|spec| volume_of(spec.task())).map(String::from));
     }
 
     pub(super) fn note_adoptions(&mut self, view: ClusterView<'_>, violations: &mut Violations) {
         for volume in view.state.moving_volumes() {
-            let Some(record) = volume.moving.as_ref().filter(|it| it.adopt && it.phase() == MovePhase::Switched) else {
+            let Some(record) = volume.moving.as_ref().filter(|record| record.adopt && record.phase() == MovePhase::Switched) else {
                 continue;
             };
             if !record.is_failover {
@@ -78,12 +78,12 @@ impl Safety {
     }
 
     fn failovers_of(&self, process: &TaskProcess) -> impl Iterator<Item = &VolumeMove> {
-        self.failovers.values().filter(|it| process.workload.volume.iter().any(|name| it.volumes.contains(name)))
+        self.failovers.values().filter(|record| process.workload.volume.iter().any(|name| record.volumes.contains(name)))
     }
 
     /// Whether the managers have reported the loss of what a process wrote at some moment.
     fn is_reported_lost(&self, process: &TaskProcess, at: UnixTime) -> bool {
-        self.failovers_of(process).filter_map(|it| it.lost).any(|it| (it.from_ns..it.until_ns).contains(&at.as_ns()))
+        self.failovers_of(process).filter_map(|record| record.lost).any(|lost| (lost.from_ns..lost.until_ns).contains(&at.as_ns()))
     }
 
     /// Whether only failovers have chosen among the copies of the volume that two processes have.
@@ -106,7 +106,7 @@ impl Safety {
         let is_single = service.is_some_and(|service| new.task().meta().created_ns > service.revision_ns);
         self.single.extend(is_single.then_some(earlier.len()));
         let mut memory = reserved_memory(&new.workload.spec);
-        for (_, other) in earlier.iter().enumerate().filter(|(pid, it)| it.runs() && !self.forgotten.contains(pid)) {
+        for (_, other) in earlier.iter().enumerate().filter(|(pid, other)| other.runs() && !self.forgotten.contains(pid)) {
             if have_same_address(new, other) {
                 violations.add(Violation::SameAddress, format_args!("{new} and {other}"));
             }
@@ -146,9 +146,9 @@ impl Safety {
         let Some(volume) = &new.workload.volume else { return };
         // One replica gets the data that one replica has had before, whatever its slot has used in between.
         let is_single = view.service_of(new).is_some_and(|service| service.spec().replicas() == Some(1));
-        let had_same_data = |pid: &usize, it: &TaskProcess| {
-            let is_own = if is_single { self.single.contains(pid) } else { it.slot() == new.slot() };
-            it.workload.volume == new.workload.volume && (is_own || !self.per_node.contains(volume))
+        let had_same_data = |pid: &usize, other: &TaskProcess| {
+            let is_own = if is_single { self.single.contains(pid) } else { other.slot() == new.slot() };
+            other.workload.volume == new.workload.volume && (is_own || !self.per_node.contains(volume))
         };
         let adopted = self.adoptions.get(volume).copied().unwrap_or(0);
         // Only the managers know which slot has used the volume of which node.
@@ -157,8 +157,8 @@ impl Safety {
             .iter()
             .enumerate()
             .skip(adopted.max(forgotten))
-            .filter(|(_, it)| !self.is_reported_lost(it, it.started));
-        let Some((pid, last)) = writers.rfind(|(pid, it)| it.is_reported && had_same_data(pid, it)) else { return };
+            .filter(|(_, other)| !self.is_reported_lost(other, other.started));
+        let Some((pid, last)) = writers.rfind(|(pid, other)| other.is_reported && had_same_data(pid, other)) else { return };
         let was_stopped = last
             .end
             .is_some_and(|(at, end)| end == End::Stopped && at < new.started && !self.is_reported_lost(last, at));

@@ -56,8 +56,8 @@ fn is_reported_as_converged(service: &Service, view: ClusterView<'_>) -> bool {
 fn check_update(service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
     let update = service.update_status();
     let is_its_task =
-        |it: &&TaskProcess| (update.started_ns..update.completed_ns).contains(&it.task().meta().created_ns);
-    // The update of a service without slots has nothing to prove. A task that had failed before it shows no slot.
+        |process: &&TaskProcess| (update.started_ns..update.completed_ns).contains(&process.task().meta().created_ns);
+    // The update of a service without slots has nothing to verify. A task that had failed before it shows no slot.
     let had_slot = |task: &Task| {
         let had_ended = task.observed().is_terminal() && task.meta().updated_ns < update.started_ns;
         task.meta().created_ns < update.completed_ns && task.deregistered_version == 0 && !had_ended
@@ -65,7 +65,7 @@ fn check_update(service: &Service, view: ClusterView<'_>, violations: &mut Viola
     if update.state() == UpdateState::Completed
         && view.wanted(service) > 0
         && view.state.tasks_of_service(service.id()).any(|task| had_slot(task))
-        && let Some(broken) = view.current_processes(service).filter(is_its_task).find(|it| it.workload.is_broken())
+        && let Some(broken) = view.current_processes(service).filter(is_its_task).find(|process| process.workload.is_broken())
         && broken.task().spec_version == service.spec_version
         && !is_no_worse(broken, service, view)
     {
@@ -93,7 +93,7 @@ fn check_deployment(deployment: &StackDeployment, view: ClusterView<'_>, violati
     for change in &deployment.changes {
         let is_done = match (change.action(), view.services().find(|service| service.name() == change.name)) {
             (StackAction::Remove, service) => service.is_none(),
-            (_, service) => service.is_some_and(|it| ignores_failures(it) || has_worked(it, view)),
+            (_, service) => service.is_some_and(|service| ignores_failures(service) || has_worked(service, view)),
         };
         if !is_done {
             violations
@@ -103,7 +103,7 @@ fn check_deployment(deployment: &StackDeployment, view: ClusterView<'_>, violati
 }
 
 fn has_worked(service: &Service, view: ClusterView<'_>) -> bool {
-    let is_proof = |process: &&TaskProcess| match process.end {
+    let verifies_spec = |process: &&TaskProcess| match process.end {
         _ if service.is_job() => process.has_ended_as(End::Succeeded),
         _ if process.workload.is_broken() => false,
         Some((end, _)) => process.serves_from().is_some_and(|from| end.since(from) >= MIN_SERVICE),
@@ -111,8 +111,8 @@ fn has_worked(service: &Service, view: ClusterView<'_>) -> bool {
     };
     // A global service does not wait for nodes that are down.
     let needed = if service.is_global() { view.current_processes(service).take(1).count() } else { usize::MAX };
-    let proven = view.current_processes(service).filter(is_proof).unique_by(|process| process.slot()).count();
-    service.has_run || proven >= needed.min(view.wanted(service))
+    let verified = view.current_processes(service).filter(verifies_spec).unique_by(|process| process.slot()).count();
+    service.has_run || verified >= needed.min(view.wanted(service))
 }
 
 fn ignores_failures(service: &Service) -> bool {

@@ -35,7 +35,7 @@ impl<'a> ClusterView<'a> {
 
     /// The processes that have run the present image of a service.
     pub(super) fn current_processes(self, service: &'a Service) -> impl Iterator<Item = &'a TaskProcess> {
-        self.world.processes_of(service).filter(|it| it.workload.image() == service.spec().task().container().image)
+        self.world.processes_of(service).filter(|process| process.workload.image() == service.spec().task().container().image)
     }
 
     /// Whether the user allows tasks with this specification on a node.
@@ -66,7 +66,7 @@ impl<'a> ClusterView<'a> {
     }
 }
 
-/// Whether the managers have taken a task from its visitors, or told it to stop.
+/// Whether the managers have taken a task from its clients, or told it to stop.
 pub(super) fn is_withdrawn(task: &Task) -> bool {
     task.deregistered_version != 0 || task.desired_state() > TaskState::Running
 }
@@ -78,8 +78,8 @@ pub(super) fn update_configs(service: &Service) -> impl Iterator<Item = UpdateCo
     specs.map(|spec| spec.update.unwrap_or(UpdateConfig { parallelism: 1, ..UpdateConfig::default() }))
 }
 
-pub(super) fn has_flawless_program(service: &Service) -> bool {
-    Behaviour::of(&service.spec().task().container().image).is_some_and(Behaviour::is_flawless)
+pub(super) fn has_healthy_program(service: &Service) -> bool {
+    Behaviour::of(&service.spec().task().container().image).is_some_and(Behaviour::is_healthy)
 }
 
 pub(super) fn has_host_port(service: &Service) -> bool {
@@ -88,5 +88,5 @@ pub(super) fn has_host_port(service: &Service) -> bool {
 
 /// The name of the volume, with its placeholders.
 pub(super) fn volume_of(spec: &TaskSpec) -> Option<&str> {
-    spec.container().mounts.iter().find(|it| it.r#type() == MountType::Volume).map(|mount| mount.source.as_str())
+    spec.container().mounts.iter().find(|mount| mount.r#type() == MountType::Volume).map(|mount| mount.source.as_str())
 }

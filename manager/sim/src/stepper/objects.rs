@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use skep_plan::validate;
 use skep_proto::formats::WIRE;
 use skep_proto::id::{NetworkId, NodeFactsId, NodeId, ServiceId};
 use skep_proto::time::NS_PER_SECOND;
@@ -10,6 +9,7 @@ use skep_proto::v1::{
     Action, Annotations, Cluster, ClusterSpec, Ipam, IpamConfig, NetworkSpec, Node, NodeDescription, NodeFacts,
     NodeSpec, NodeState, NodeStatus, NodeVolumes, Platform, Resources, Service, ServiceSpec, Task,
 };
+use skep_admission::validate;
 
 use super::Stepper;
 
@@ -128,13 +128,11 @@ impl Stepper {
         self.must(vec![Action::put(next)]);
     }
 
-    /// Sets the version that the managers have agreed on, and that of the program of `node0`.
-    pub fn set_wire_versions(&mut self, cluster: u32, node: u32) {
-        let cluster = Cluster { wire_version: cluster, ..self.state.cluster().unwrap().as_ref().clone() };
-        let mut changed = self.state.node(NodeId::new("node0")).unwrap().as_ref().clone();
-        let description = changed.description.get_or_insert_default();
-        (description.wire_version, description.engine_version) = (node, "1".to_owned());
-        self.must(vec![Action::put(cluster), Action::put(changed)]);
+    /// Sets the version of Skep that a node runs.
+    pub fn set_engine_version(&mut self, node: &str, version: &str) {
+        let mut changed = self.state.node(NodeId::new(node)).unwrap().as_ref().clone();
+        version.clone_into(&mut changed.description.get_or_insert_default().engine_version);
+        self.must(vec![Action::put(changed)]);
     }
 
     /// The tasks of the service with this id.
@@ -142,8 +140,8 @@ impl Stepper {
         self.state.tasks_of_service(ServiceId::new(service)).map(|t| t.as_ref().clone()).collect()
     }
 
-    /// Without their proofs, so that the results of two calls are equal if the same tasks serve.
+    /// Without `verified`, so that the results of two calls are equal if the same tasks serve.
     pub fn ready(&self, service: &str) -> Vec<Task> {
-        self.tasks(service).into_iter().filter(Task::is_ready).map(|task| Task { proven: false, ..task }).collect()
+        self.tasks(service).into_iter().filter(Task::is_ready).map(|task| Task { verified: false, ..task }).collect()
     }
 }

@@ -6,13 +6,13 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use skep_lifecycle::{
-    Command, Condition, Delay, Desired, Exclusive, Exit, Facts, Failure, Flaw, Goal, Lifecycle, Owner, Policy,
+    Command, Condition, Delay, Desired, Exclusive, Exit, Facts, Failure, FailedCheck, Goal, Lifecycle, Owner, Policy,
     Readiness, Sandbox, conflict,
 };
-use skep_plan::defaults::RESTART_DELAY;
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{ContainerStatus, RestartCondition, TaskState, TaskStatus, VolumeClaim};
+use skep_domain::defaults::RESTART_DELAY;
 
 use super::disk::{Disk, Error};
 use super::routers::Routers;
@@ -81,7 +81,7 @@ impl TaskRunner {
                     self.workload.service.clone(),
                 );
             }
-            host.disk.advance_stamps(host.claims, self.workload.volume.as_deref(), host.now);
+            host.disk.advance_data_versions(host.claims, self.workload.volume.as_deref(), host.now);
         }
         let command = self.lifecycle.next();
         match self.execute(command, host) {
@@ -110,7 +110,7 @@ impl TaskRunner {
                     let is_new = !host.disk.volumes.contains_key(volume);
                     ready!(host.disk.mount(volume, host.claims, host.now))?;
                     if is_new
-                        && self.workload.spec.container().mounts.iter().any(|it| it.wanted_failover().is_some())
+                        && self.workload.spec.container().mounts.iter().any(|mount| mount.wanted_failover().is_some())
                         && host.claims.iter().any(|claim| claim.name == *volume && claim.named)
                     {
                         host.disk.volumes.entry(volume.clone()).or_default().subvolume = "first".into();
@@ -120,7 +120,7 @@ impl TaskRunner {
             Command::StartContainer => self.start(host),
             Command::AwaitReady => ready!(self.probe(host)),
             Command::AwaitExit
-                if matches!(self.lifecycle.facts.readiness, Readiness::Flawed(Flaw::Error(_) | Flaw::Silence)) =>
+                if matches!(self.lifecycle.facts.readiness, Readiness::Failing(FailedCheck::Error(_) | FailedCheck::Silence)) =>
             {
                 ready!(self.ask(host));
             }
@@ -150,7 +150,7 @@ impl TaskRunner {
     /// The resources are those of `exclusive` in `worker/src/translate/`.
     fn reserve(&self, host: &mut Host<'_>) -> Poll<()> {
         let Workload { task, spec, service, .. } = &*self.workload;
-        let data = spec.container().exclusive_mounts().map(|it| format!("{} of {service}.{}", it.source, task.slot));
+        let data = spec.container().exclusive_mounts().map(|mount| format!("{} of {service}.{}", mount.source, task.slot));
         let ports = task.host_ports.iter().map(|port| port.published_port.to_string());
         let addresses = task.networks.iter().map(|network| network.address.clone());
         let wanted = data.chain(ports).chain(addresses).collect();
@@ -178,7 +178,7 @@ impl TaskRunner {
     fn probe(&mut self, host: &Host<'_>) -> Poll<()> {
         let (time, readiness) = match self.pid.and_then(|pid| host.processes[pid].listens_from()) {
             Some(moment) => (moment.since(host.now), Readiness::Ready),
-            None => (READINESS_TIMEOUT, Readiness::Flawed(Flaw::ClosedPorts(None))),
+            None => (READINESS_TIMEOUT, Readiness::Failing(FailedCheck::ClosedPorts(None))),
         };
         ready!(self.sleep(time, host.now));
         if readiness == Readiness::Ready && host.routers.has_routes() && self.workload.is_routed() {
@@ -218,10 +218,10 @@ impl TaskRunner {
             (Some(failure), _) => failure.message.clone(),
             (None, TaskState::Failed) => format!("task: non-zero exit ({exit_code})"),
             (None, TaskState::Running) => match facts.readiness {
-                Readiness::Flawed(Flaw::ClosedPorts(_)) => {
+                Readiness::Failing(FailedCheck::ClosedPorts(_)) => {
                     "task: it accepts no connections on its published ports".into()
                 }
-                Readiness::Flawed(flaw) => format!("task: it fails its probe: {flaw:?}"),
+                Readiness::Failing(failed_check) => format!("task: it fails its probe: {failed_check:?}"),
                 _ => String::new(),
             },
             _ => String::new(),
@@ -238,7 +238,7 @@ impl TaskRunner {
             error,
             container: exists.then(|| ContainerStatus { exit_code, ..ContainerStatus::default() }),
             unready: state == TaskState::Running && (self.pid.is_none() || facts.readiness == Readiness::Pending),
-            http_status: if let Readiness::Flawed(Flaw::Error(status)) = facts.readiness { status.into() } else { 0 },
+            http_status: if let Readiness::Failing(FailedCheck::Error(status)) = facts.readiness { status.into() } else { 0 },
             lost: exit_code == LOST,
             ..TaskStatus::default()
         }

@@ -9,7 +9,7 @@ mod routers;
 mod session;
 mod standby;
 mod steps;
-mod visitors;
+mod clients;
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub(crate) use machine::{MEMORY_BYTES, NodeMachine};
 pub(crate) use process::{Behaviour, End, SlotId, TaskProcess, Workload, reserved_memory};
 use routers::Routers;
 pub use steps::ImageFault;
-use visitors::Visitors;
+use clients::Clients;
 
 use crate::managers::Managers;
 
@@ -31,7 +31,7 @@ pub(crate) struct World {
     pub(crate) machines: BTreeMap<String, NodeMachine>,
     /// All processes that have ever run, in the order of their starts. The position is the process id.
     pub(crate) processes: Vec<TaskProcess>,
-    pub(crate) visitors: Visitors,
+    pub(crate) clients: Clients,
     pub(crate) routers: Routers,
 }
 
@@ -52,7 +52,7 @@ impl World {
         for machine in self.machines.values_mut() {
             session::report(machine, &mut self.processes, &self.routers, managers, now);
         }
-        self.visitors.measure(&self.machines, &self.processes, managers, now);
+        self.clients.measure(&self.machines, &self.processes, managers, now);
     }
 
     /// The moments at which something happens by itself. Some may have passed.
@@ -60,11 +60,11 @@ impl World {
         self.machines
             .values()
             .flat_map(|machine| machine.timers(&self.processes))
-            .chain([self.visitors.period_end, self.routers.next_tick])
+            .chain([self.clients.period_end, self.routers.next_tick])
     }
 
     pub(crate) fn kill(&mut self, service: &str, slot: u64, now: UnixTime) {
-        let is_victim = |it: &&mut TaskProcess| it.runs() && it.workload.service == service && it.task().slot == slot;
+        let is_victim = |process: &&mut TaskProcess| process.runs() && process.workload.service == service && process.task().slot == slot;
         if let Some(process) = self.processes.iter_mut().find(is_victim) {
             process.end = Some((now, End::Killed));
         }
@@ -79,7 +79,7 @@ impl World {
     }
 
     /// Whether all machines have been connected since this moment, and nothing has happened to them.
-    pub(crate) fn is_calm_since(&self, moment: UnixTime) -> bool {
+    pub(crate) fn is_fault_free_since(&self, moment: UnixTime) -> bool {
         self.machines.values().all(|machine| machine.is_connected() && machine.last_event < moment)
     }
 }

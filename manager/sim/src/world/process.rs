@@ -36,7 +36,7 @@ pub(crate) enum Behaviour {
     Closed,
     /// Behind a host name, answers each request with 500.
     Errors,
-    /// Behind a host name, answers the probe of its node, and fails the requests of visitors.
+    /// Behind a host name, answers the probe of its node, and fails the requests of clients.
     BrokenPage,
     /// Soon loses one of its processes for lack of memory, and runs on.
     Leaks,
@@ -91,7 +91,7 @@ impl Behaviour {
         image.split(':').next()?.parse().ok()
     }
 
-    pub(crate) fn is_flawless(self) -> bool {
+    pub(crate) fn is_healthy(self) -> bool {
         matches!(self, Self::Good | Self::Slow | Self::Large | Self::Warming)
     }
 
@@ -137,7 +137,7 @@ impl Workload {
     }
 
     pub(crate) fn has_port(&self) -> bool {
-        !self.task.host_ports.is_empty() || self.task.networks.iter().any(|it| it.network_id == INGRESS)
+        !self.task.host_ports.is_empty() || self.task.networks.iter().any(|attachment| attachment.network_id == INGRESS)
     }
 
     /// Whether it can't serve for the monitor time.
@@ -181,7 +181,7 @@ impl TaskProcess {
         self.end.is_some_and(|(at, _)| at > moment)
     }
 
-    /// From when it answers visitors. A program without a port does its work from the start.
+    /// From when it answers clients. A program without a port does its work from the start.
     pub(crate) fn serves_from(&self) -> Option<UnixTime> {
         match self.workload.program {
             Behaviour::Errors if self.workload.is_routed() => None,

@@ -1,4 +1,4 @@
-//! The visitors of host names, and what routers report about their requests. Models `router/src/tasks/`.
+//! The clients of host names, and what routers report about their requests. Models `router/src/tasks/`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use skep_plan::assignment::network_items;
 use skep_proto::id::NetworkId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{RequestFault, Standing, Task};
+use skep_proto::v1::{RequestFault, TrafficState, Task};
 
 use super::{Behaviour, TaskProcess};
 use crate::managers::{INGRESS, Log};
@@ -18,13 +18,13 @@ const SERVICE_VERDICT_TIME: Duration = Duration::from_secs(7);
 
 #[derive(Default)]
 pub(crate) struct Routers {
-    /// The only node at which visitors arrive. `None`: they arrive at all.
+    /// The only node at which clients arrive. `None`: they arrive at all.
     pub(crate) entry: Option<String>,
     /// Since when the database is down that all services with a host name use.
     pub(crate) outage: Option<UnixTime>,
     pub(crate) had_outage: bool,
     /// The processes of the ready tasks, as the assignments of this log index have them.
-    pub(crate) targets: Vec<(usize, Standing)>,
+    pub(crate) targets: Vec<(usize, TrafficState)>,
     generation: u64,
     has_routes: bool,
     pub(super) next_tick: UnixTime,
@@ -37,15 +37,15 @@ impl Routers {
             let items = if self.has_routes { network_items(&log.state, NetworkId::new(INGRESS)) } else { Vec::new() };
             let targets = items.into_iter().filter_map(|item| match item.kind? {
                 Kind::Endpoint(it) if it.ready && it.http_port.is_some() => {
-                    Some((processes.iter().rposition(|process| process.task().id == it.task_id)?, it.standing()))
+                    Some((processes.iter().rposition(|process| process.task().id == it.task_id)?, it.traffic_state()))
                 }
                 _ => None,
             });
             self.targets = targets.collect();
         }
-        let is_young = |it: &TaskProcess| now.since(it.started) < Duration::from_secs(20);
-        let changes = |it: &TaskProcess| {
-            it.runs() && is_young(it) && (it.workload.is_routed() || it.workload.program == Behaviour::Leaks)
+        let is_young = |process: &TaskProcess| now.since(process.started) < Duration::from_secs(20);
+        let changes = |process: &TaskProcess| {
+            process.runs() && is_young(process) && (process.workload.is_routed() || process.workload.program == Behaviour::Leaks)
         };
         if now >= self.next_tick && processes.iter().any(changes) {
             self.next_tick = now + Duration::from_secs(1);
@@ -62,19 +62,19 @@ impl Routers {
         &'a self,
         service_id: &'a str,
         processes: &'a [TaskProcess],
-    ) -> impl Iterator<Item = (&'a TaskProcess, Standing)> {
-        let targets = self.targets.iter().map(|(pid, standing)| (&processes[*pid], *standing));
+    ) -> impl Iterator<Item = (&'a TaskProcess, TrafficState)> {
+        let targets = self.targets.iter().map(|(pid, traffic_state)| (&processes[*pid], *traffic_state));
         targets.filter(move |(process, _)| process.runs() && process.task().service_id == service_id)
     }
 
     pub(super) fn answer_of_siblings(&self, task: &Task, processes: &[TaskProcess], now: UnixTime) -> Option<Answer> {
         let regular = self
             .targets_of(&task.service_id, processes)
-            .filter(|(it, standing)| *standing == Standing::Regular && it.task().id != task.id);
-        regular.map(|(it, _)| it.answer(self.outage.is_some(), now)).max_by_key(|answer| answer.quality())
+            .filter(|(process, traffic_state)| *traffic_state == TrafficState::Regular && process.task().id != task.id);
+        regular.map(|(process, _)| process.answer(self.outage.is_some(), now)).max_by_key(|answer| answer.quality())
     }
 
-    /// For how long a process has answered visitors with errors. `None`: it does not.
+    /// For how long a process has answered clients with errors. `None`: it does not.
     pub(crate) fn failing_for(&self, process: &TaskProcess, now: UnixTime) -> Option<Duration> {
         match process.workload.program {
             Behaviour::Errors | Behaviour::BrokenPage => Some(now.since(process.started)),
@@ -84,19 +84,19 @@ impl Routers {
 
     pub(super) fn faults(&self, node: &str, processes: &[TaskProcess], now: UnixTime) -> Vec<RequestFault> {
         let mut faults = Vec::new();
-        for &(pid, standing) in self.targets.iter().filter(|_| self.entry.as_ref().is_none_or(|entry| entry == node)) {
+        for &(pid, traffic_state) in self.targets.iter().filter(|_| self.entry.as_ref().is_none_or(|entry| entry == node)) {
             let Task { id, service_id, .. } = processes[pid].task();
             let Some(time) = self.failing_for(&processes[pid], now).filter(|_| processes[pid].runs()) else { continue };
             let mut siblings = self.targets_of(service_id, processes);
             let is_worse =
-                siblings.any(|(it, standing)| standing == Standing::Regular && self.failing_for(it, now).is_none());
+                siblings.any(|(process, traffic_state)| traffic_state == TrafficState::Regular && self.failing_for(process, now).is_none());
             let was_compared = |old: &TaskProcess| {
                 old.task().service_id == *service_id
-                    && old.workload.program.is_flawless()
+                    && old.workload.program.is_healthy()
                     && old.has_ended_after(processes[pid].started + TASK_VERDICT_TIME)
             };
-            let was_worse = standing == Standing::Trial && self.outage.is_none() && processes.iter().any(was_compared);
-            let of_task = ((is_worse || was_worse) && time >= TASK_VERDICT_TIME && standing != Standing::Flawed)
+            let was_worse = traffic_state == TrafficState::Canary && self.outage.is_none() && processes.iter().any(was_compared);
+            let of_task = ((is_worse || was_worse) && time >= TASK_VERDICT_TIME && traffic_state != TrafficState::LastResort)
                 .then(|| id.clone());
             let of_service = (!is_worse && time >= SERVICE_VERDICT_TIME).then(String::new);
             for task_id in of_service.into_iter().chain(of_task) {

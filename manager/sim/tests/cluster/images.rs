@@ -2,7 +2,7 @@
 //! image.
 
 use proptest::prelude::*;
-use skep_plan::assignment::{self, Delta, NodeAssignments};
+use skep_plan::assignment::{Delta, NodeAssignments, images, self};
 use skep_plan::images::{self, names};
 use skep_proto::id::{ImageNameId, NodeId};
 use skep_proto::v1::assignment::Kind as Assigned;
@@ -330,14 +330,14 @@ proptest! {
         let mut session = NodeAssignments::new(node);
         session.complete(&followed, |_, _| Vec::new());
         let requests = |state: &skep_state::State| assignment::for_node(state, node).into_values().next().unwrap();
-        let mut held = requests(&followed).as_ref().clone();
+        let mut received = requests(&followed).as_ref().clone();
         for op in ops {
             run(&mut w, op);
             let change = session.update(&w.state, &Delta::between(&followed, &w.state), |_, _| Vec::new());
             let mut put = change.into_iter().flat_map(|change| change.put);
-            held = put.find(|item| matches!(item.kind, Some(Assigned::Node(_)))).unwrap_or(held);
+            received = put.find(|item| matches!(item.kind, Some(Assigned::Node(_)))).unwrap_or(received);
             followed = w.state.clone();
-            prop_assert_eq!(&held, &*requests(&followed));
+            prop_assert_eq!(&received, &*requests(&followed));
         }
         for n in 0..NODES {
             w.set_connected(&format!("node{n}"), true);

@@ -1,10 +1,11 @@
 //! Moves of volumes and drains, with simulated nodes that follow their orders.
 
-use skep_plan::moves::{self, MoveError, MoveMode};
+use skep_plan::moves::{MoveMode, self};
 use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
+use skep_domain::volumes::move_error::MoveError;
 
 use crate::fixtures::{SECOND, Stepper, attach, constrain, container, scale, spec, task, volume};
 
@@ -85,11 +86,11 @@ fn obey(w: &mut Stepper, node: &str) {
     let specs = w.state.tasks_of_node(NodeId::new(node)).filter(|task| task.occupies_node());
     let specs = specs.filter_map(|task| w.state.spec_of(task));
     installed.extend(specs.flat_map(|spec| spec.container().mounts.clone()).map(|mount| mount.source));
-    let NodeVolumes { present, kept, .. } = facts.volumes.get_or_insert_default();
+    let NodeVolumes { present, retained, .. } = facts.volumes.get_or_insert_default();
     installed.into_iter().for_each(|name| _ = present.entry(name).or_insert_with(with_files));
     present.retain(|name, _| !orders.retire.contains(name));
-    kept.extend(orders.retire.into_iter().map(|name| (name, 0)));
-    kept.retain(|name, _| !present.contains_key(name));
+    retained.extend(orders.retire.into_iter().map(|name| (name, 0)));
+    retained.retain(|name, _| !present.contains_key(name));
     if w.is_connected(node) {
         w.must(vec![Action::put(facts)]);
     }
@@ -142,7 +143,7 @@ fn assert_on(w: &mut Stepper, node: &str, what: &str) {
 fn volumes_that_services_tie_together_move_as_one_and_only_two_nodes_know() {
     let mut w = world();
     let backed_up = VolumeFacts { backup_ns: 9, ..with_files() };
-    change_facts(&mut w, "node0", |it| _ = it.volumes.get_or_insert_default().present.insert("data".into(), backed_up));
+    change_facts(&mut w, "node0", |facts| _ = facts.volumes.get_or_insert_default().present.insert("data".into(), backed_up));
     start(&mut w, "node1", MoveMode::Copy).unwrap();
     assert_eq!((orders(&w, "node0").outgoing.len(), orders(&w, "node1").incoming[0].volumes.len()), (1, 2));
     assert_eq!(moves::orders(&w.state, NodeId::new("node2")), None);
@@ -152,8 +153,8 @@ fn volumes_that_services_tie_together_move_as_one_and_only_two_nodes_know() {
     run_until(&mut w, MovePhase::Done);
     assert_eq!(orders(&w, "node0").retire, ["data", "log"]);
     assert_on(&mut w, "node1", "moved");
-    let listed = skep_plan::volumes::list(&w.state).into_iter().find(|it| it.name == "data" && it.node_id == "node1");
-    assert_eq!(listed.and_then(|it| it.facts).unwrap().backup_ns, 9, "the last backup is still known");
+    let listed = skep_domain::volumes::list(&w.state).into_iter().find(|view| view.name == "data" && view.node_id == "node1");
+    assert_eq!(listed.and_then(|view| view.facts).unwrap().backup_ns, 9, "the last backup is still known");
     assert_eq!(w.plan().actions, []);
 }
 
@@ -212,8 +213,8 @@ fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
     let mut w = world();
     start(&mut w, "node1", MoveMode::Copy).unwrap();
     assert_on(&mut w, "node1", "moved");
-    let is_kept = |view: &VolumeView| view.state() == VolumeState::Kept && view.node_id == "node0";
-    assert_eq!(skep_plan::volumes::list(&w.state).into_iter().filter(is_kept).count(), 2);
+    let is_retained = |view: &VolumeView| view.state() == VolumeState::Retained && view.node_id == "node0";
+    assert_eq!(skep_domain::volumes::list(&w.state).into_iter().filter(is_retained).count(), 2);
     assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::NoCopy { .. })));
     add_copy(&mut w, "node2", "data");
     start(&mut w, "node2", MoveMode::ForcedAdopt).unwrap();
@@ -225,7 +226,7 @@ fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
         assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::Owned { .. })));
     }
     change_facts(&mut w, "node1", |facts| facts.volumes = Some(NodeVolumes::default()));
-    let problem = &skep_plan::volumes::problems(&w.state)[0];
+    let problem = &skep_domain::volumes::problems(&w.state)[0];
     assert!(problem.text.message.contains("node host-node0 keeps the content of 1970"), "{problem:?}");
     assert!(matches!(start(&mut w, "node0", MoveMode::Adopt), Err(MoveError::Outdated { .. })));
     for (node, mode) in [("node0", MoveMode::ForcedAdopt), ("node2", MoveMode::Adopt)] {
@@ -488,7 +489,7 @@ fn a_drain_names_what_cannot_leave_and_begins_only_after_its_moves() {
     w.node("node0", |n| n.set_availability(Availability::Drain));
     w.rest(6);
     assert_eq!(stranded(&w), ["backup.1", "db.1"], "a second drain still sees the tasks that wait for the node");
-    // The tasks of web need their proofs, and the others get time to find a node.
+    // The tasks of web have to be verified, and the others get time to find a node.
     w.rest(24);
     let lacking: Vec<_> = forecast(&w).shortfalls.into_iter().map(|one| (one.service, one.is_stuck)).collect();
     assert_eq!(lacking, ["backup", "db", "pinned"].map(|name| (name.to_owned(), true)));
@@ -541,8 +542,8 @@ fn a_recovery_takes_the_newest_copy_whose_origin_is_known() {
     let (now, owner) = (w.now, w.state.volume(VolumeId::new("data")).unwrap().hostname.clone());
     // Both lie about the time, and the second has never had the volumes.
     for node in ["node0", "node2"] {
-        let kept = ["data", "log"].map(|name| (name.to_owned(), now + SECOND)).into();
-        change_facts(&mut w, node, |facts| facts.volumes.get_or_insert_default().kept = kept);
+        let retained = ["data", "log"].map(|name| (name.to_owned(), now + SECOND)).into();
+        change_facts(&mut w, node, |facts| facts.volumes.get_or_insert_default().retained = retained);
     }
     w.remove_node("node1");
     let choose = |w: &Stepper, host: &str, content_ns, error: Option<&str>| {
@@ -564,7 +565,7 @@ fn a_recovery_takes_the_newest_copy_whose_origin_is_known() {
     assert!(choose(&w, &owner, 1, Some("no answer")).unwrap_err().message.contains("can't be read"));
     add_copy(&mut w, "node0", "data");
     let chosen = choose(&w, &owner, now, None).unwrap();
-    assert!(chosen.displaced.contains("data") && chosen.warnings.iter().any(|it| it.contains("data-former-")));
+    assert!(chosen.displaced.contains("data") && chosen.warnings.iter().any(|warning| warning.contains("data-former-")));
 }
 
 #[test]
@@ -626,7 +627,8 @@ fn a_recovery_adopts_all_its_volumes_or_none() {
 
 #[test]
 fn tokens_leave_room_for_other_backups_and_those_that_wait_are_a_condition() {
-    use skep_plan::{conditions, swarm_backups};
+    use skep_health::conditions;
+    use skep_domain::volumes::swarm_backups;
 
     let mut w = world();
     for stack in ["a", "b", "c"] {
@@ -643,7 +645,7 @@ fn tokens_leave_room_for_other_backups_and_those_that_wait_are_a_condition() {
         w.must(vec![Action::put(Volume { swarm_backup: result.clone(), ..volume })]);
     }
     let (now, later) = (w.now, UnixTime::from_ns(w.now + 3600 * SECOND));
-    w.change_cluster(|it| it.backups = Some(SwarmBackups { round: 1, round_ns: now, ..SwarmBackups::default() }));
+    w.change_cluster(|cluster| cluster.backups = Some(SwarmBackups { round: 1, round_ns: now, ..SwarmBackups::default() }));
     let ids = |parts: &[swarm_backups::BackupPart]| parts.iter().map(|part| part.id().to_owned()).collect::<Vec<_>>();
     let running = swarm_backups::due(&w.state, UnixTime::from_ns(now), &[]);
     assert_eq!(ids(&running), ["a_1", "b_1", "data"]);
@@ -651,7 +653,7 @@ fn tokens_leave_room_for_other_backups_and_those_that_wait_are_a_condition() {
 
     let is_reported = |w: &Stepper| {
         let report = conditions::of_swarm(&w.state, &conditions::Observations::default());
-        report.conditions.iter().any(|it| it.message.contains("backup of volume log had not ended"))
+        report.conditions.iter().any(|condition| condition.message.contains("backup of volume log had not ended"))
     };
     assert!(!is_reported(&w));
     let change = BackupChange { kind: Some(backup_change::Kind::BeginRound(2)), volume: String::new() };
@@ -665,7 +667,7 @@ fn tokens_leave_room_for_other_backups_and_those_that_wait_are_a_condition() {
 #[test]
 fn the_backups_of_a_swarm_follow_a_volume_and_are_repeated_after_a_failure() {
     use backup_change::Kind;
-    use skep_plan::swarm_backups;
+    use skep_domain::volumes::swarm_backups;
 
     let mut w = world();
     let change = |w: &mut Stepper, volume: &str, kind| {

@@ -83,7 +83,7 @@ fn a_daemon_that_is_gone_has_as_much_time_as_the_cluster_gives_it() {
         let mut cluster = w.state.cluster().unwrap().as_ref().clone();
         let annotations = labelled(&[("skep.node.disconnected", label)]);
         let spec = ClusterSpec { annotations, ..cluster.spec().clone() };
-        cluster.spec = Some(skep_plan::validate::cluster(&cluster, spec.clone()).unwrap());
+        cluster.spec = Some(skep_admission::validate::cluster(&cluster, spec.clone()).unwrap());
         w.must(vec![Action::put(cluster)]);
         w.cut_off("node0", PortAnswer::Refused);
         for _ in 0..seconds {
@@ -92,7 +92,7 @@ fn a_daemon_that_is_gone_has_as_much_time_as_the_cluster_gives_it() {
         assert_eq!(w.status("node0").state(), state, "{label}");
         let mut wrong = spec;
         wrong.annotations.as_mut().unwrap().labels.insert("skep.node.disconnected".into(), "soon".into());
-        let refused = skep_plan::validate::cluster(&w.state.cluster().unwrap(), wrong);
+        let refused = skep_admission::validate::cluster(&w.state.cluster().unwrap(), wrong);
         assert!(refused.unwrap_err().to_string().contains("\"soon\" is not a duration"));
     }
 }
@@ -125,7 +125,7 @@ fn a_successor_waits_until_the_task_that_has_its_volume_has_ended() {
     w.set_connected(&old.node_id, true);
     w.heartbeat(&old.node_id);
     w.settle();
-    let next = w.tasks("db").into_iter().find(|task| task.is_held() && task.occupies_node()).unwrap();
+    let next = w.tasks("db").into_iter().find(|task| task.is_prepared() && task.occupies_node()).unwrap();
     assert_eq!(w.ready("db")[0].id, old.id, "it serves until its node has the new image");
     w.rest(5);
     assert_eq!(w.ready("db").iter().map(|task| &task.id).collect::<Vec<_>>(), [&next.id]);
@@ -161,7 +161,7 @@ fn a_task_stays_when_constraints_exclude_the_node_of_its_volume() {
     w.remove_node(&home);
     w.rest(5);
     assert!(waiting(&w).1.contains("was removed"), "{}", waiting(&w).1);
-    w.must(vec![skep_plan::volumes::removal(&w.state, "data").unwrap()]);
+    w.must(vec![skep_domain::volumes::removal(&w.state, "data").unwrap()]);
     w.rest(3);
     assert_eq!(w.ready("db").len(), 1);
 }

@@ -96,7 +96,7 @@ fn a_task_that_stops_counts_for_the_limit_of_its_node() {
                 w.state
                     .nodes()
                     .filter_map(|node| w.state.usage(node.id()))
-                    .all(|usage| usage.tasks as usize - usage.held.len() <= 1),
+                    .all(|usage| usage.tasks as usize - usage.prepared.len() <= 1),
                 "{what}"
             );
             assert!(w.ready("web").len() >= fewest_ready, "{what}");
@@ -253,7 +253,7 @@ fn a_new_constraint_moves_tasks_one_at_a_time_and_a_lost_label_stops_them() {
     w.start("web", web(3));
     let mut changed = w.service("web").spec().clone();
     constrain(&mut changed, "node.labels.zone==a");
-    assert_eq!(skep_plan::orchestrate::tasks_to_replace(&w.state, &w.service("web"), &changed), 2);
+    assert_eq!(skep_domain::services::target::tasks_to_replace(&w.state, &w.service("web"), &changed), 2);
     w.update("web", |s| *s = changed);
     assert!(!progress::of(&w.state, &w.service("web")).converged);
     assert_eq!((run_update(&mut w), state(&w)), (2, Completed));

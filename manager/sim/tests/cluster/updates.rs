@@ -30,12 +30,12 @@ fn a_rolling_update_stops_one_task_at_a_time() {
         assert!(w.ready("web").len() >= 3);
         for slot in 1..=4 {
             let alive =
-                w.tasks("web").iter().filter(|t| t.slot == slot && !t.is_held() && !t.observed().is_terminal()).count();
+                w.tasks("web").iter().filter(|t| t.slot == slot && !t.is_prepared() && !t.observed().is_terminal()).count();
             assert!(alive <= 1, "the next task of slot {slot} waits for the end of the last one");
         }
     }
     assert_eq!(new_ones(&w), 4);
-    assert_eq!(state(&w), UpdateState::Updating, "the last one is still watched");
+    assert_eq!(state(&w), UpdateState::Updating, "the last one is still monitored");
     w.rest(12);
     assert_eq!(state(&w), UpdateState::Completed);
 }

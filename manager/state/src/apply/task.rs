@@ -6,7 +6,7 @@ use skep_proto::id::NodeId;
 use skep_proto::v1::{ObjectKind, Refusal, Task, TaskChange, TaskState};
 
 use super::put::change;
-use super::{CommandStamp, invalid, not_found};
+use super::{CommandContext, invalid, not_found};
 use crate::change::{Change, Value};
 use crate::index::task_addresses;
 use crate::tables::{Owner, State};
@@ -14,7 +14,7 @@ use crate::tables::{Owner, State};
 const KIND: ObjectKind = ObjectKind::Task;
 
 impl State {
-    pub(super) fn change_task(&mut self, now: CommandStamp, wanted: &TaskChange) -> Result<Option<Change>, Refusal> {
+    pub(super) fn change_task(&mut self, now: CommandContext, wanted: &TaskChange) -> Result<Option<Change>, Refusal> {
         let old = self.task(wanted.id()).ok_or_else(|| not_found(KIND, &wanted.id))?;
         let mut new = old.as_ref().clone();
         if !wanted.reporter_node_id.is_empty() {
@@ -50,20 +50,18 @@ impl State {
                 new.unready &= old.unready;
             }
         }
-        if self.has_successors() {
-            new.objection = wanted.objection.clone().or(new.objection);
-            record_evidence(&old, &mut new, now);
-        }
+        new.failure_reason = wanted.failure_reason.clone().or(new.failure_reason);
+        record_evidence(&old, &mut new, now);
         new.withdrawn |= wanted.withdraw;
         if wanted.deregister && old.deregistered_version == 0 {
             new.deregistered_version = now.index;
             new.deregistered_ns = now.at.as_ns();
         }
-        // Clients do not see the proof, so it leaves the version and the time of the last change as they are.
-        let (is_changed, is_proven) = (new != *old, wanted.proven && !new.proven && new.is_ready());
-        new.proven |= is_proven;
-        new.objection.take_if(|_| new.proven);
-        if !is_changed && !is_proven {
+        // Clients do not see the verification, so it leaves the version and the time of the last change as they are.
+        let (is_changed, is_verified) = (new != *old, wanted.verified && !new.verified && new.is_ready());
+        new.verified |= is_verified;
+        new.failure_reason.take_if(|_| new.verified);
+        if !is_changed && !is_verified {
             return Ok(None);
         }
         self.check_writer(Some(&old), &new)?;
@@ -76,15 +74,15 @@ impl State {
     }
 }
 
-/// Keeps what a new status or objection shows about a task, and what later ones would hide.
-fn record_evidence(old: &Task, new: &mut Task, now: CommandStamp) {
-    if (&old.status, &old.objection) == (&new.status, &new.objection) {
+/// Keeps what a new status or failure reason shows about a task, and what later ones would hide.
+fn record_evidence(old: &Task, new: &mut Task, now: CommandContext) {
+    if (&old.status, &old.failure_reason) == (&new.status, &new.failure_reason) {
         return;
     }
-    // It has served since before proofs were stored.
-    new.proven |= old.counts_as_running() && old.serving_ns == 0;
-    new.unprepared = old.is_held() && new.has_failed();
-    if new.is_held()
+    // It has served since before verification was stored.
+    new.verified |= old.counts_as_running() && old.serving_ns == 0;
+    new.image_pull_failed = old.is_prepared() && new.has_failed();
+    if new.is_prepared()
         && new.occupies_node()
         && !old.occupies_node()
         && let Some(replaces) = &mut new.replaces
@@ -92,12 +90,12 @@ fn record_evidence(old: &Task, new: &mut Task, now: CommandStamp) {
         replaces.placed_ns = now.at.as_ns();
     }
     new.was_unhealthy |= new.status().unhealthy;
-    new.flaw = new.status().flaw().map(Into::into);
-    if new.reported_flaw() != old.reported_flaw() {
-        new.flawed_ns = now.at.as_ns();
+    new.failed_check = new.status().failed_check().map(Into::into);
+    if new.reported_failed_check() != old.reported_failed_check() {
+        new.failed_check_ns = now.at.as_ns();
     }
-    let has_recovered = old.is_flawed() && !new.is_flawed();
-    if !new.proven && new.counts_as_running() && (!old.counts_as_running() || has_recovered) {
+    let has_recovered = old.has_failed_check() && !new.has_failed_check();
+    if !new.verified && new.counts_as_running() && (!old.counts_as_running() || has_recovered) {
         new.serving_ns = now.at.as_ns();
     }
 }
@@ -109,8 +107,8 @@ fn check_reporter(wanted: &TaskChange, node_id: Option<&NodeId>) -> Result<(), R
         return Err(invalid(KIND, &wanted.id, message));
     }
     let decides =
-        wanted.desired_state.is_some() || wanted.deregister || wanted.proven || wanted.withdraw || wanted.wait != 0;
-    if decides || wanted.objection.is_some() || wanted.node_id.is_some() || !wanted.networks.is_empty() {
+        wanted.desired_state.is_some() || wanted.deregister || wanted.verified || wanted.withdraw || wanted.wait != 0;
+    if decides || wanted.failure_reason.is_some() || wanted.node_id.is_some() || !wanted.networks.is_empty() {
         return Err(invalid(KIND, &wanted.id, "a worker's report carries a status and nothing else"));
     }
     Ok(())

@@ -4,7 +4,6 @@
 //! Different slots and different services may share a volume: users do that on purpose.
 
 use skep_common::template::{self, Field};
-use skep_proto::formats::VOLUME_CHECKS;
 use skep_proto::id::VolumeId;
 use skep_proto::v1::{ObjectKind, Refusal, Task, TaskState, VolumeKind, service_spec::Mode};
 
@@ -12,14 +11,14 @@ use super::in_use;
 use crate::tables::State;
 
 impl State {
-    /// Checks a change that lets a task start: its assignment, or the end of its hold.
+    /// Checks a change that lets a task start: its assignment, or its release after it was prepared.
     pub(super) fn check_writer(&self, old: Option<&Task>, new: &Task) -> Result<(), Refusal> {
         let begins = new.observed() < TaskState::Starting && is_writer(new) && !old.is_some_and(is_writer);
         if !begins || !new.in_service() {
             return Ok(());
         }
         let data = self.data_of(new);
-        if data.is_empty() || !self.knows(VOLUME_CHECKS) {
+        if data.is_empty() {
             return Ok(());
         }
         let refuse = |message: String| Err(in_use(ObjectKind::Task, &new.id, message));

@@ -1,4 +1,4 @@
-//! Verdicts about services and tasks, for made-up visitors.
+//! Verdicts about services and tasks, for made-up clients.
 
 use super::*;
 
@@ -8,7 +8,7 @@ type Requests<'a> = &'a [(u8, &'static str, u16, u32)];
 fn serve(service: &ServiceEvidence, seconds: u32, requests: Requests<'_>) -> Option<u16> {
     for _ in 0..seconds {
         for &(client, target, status, count) in requests {
-            let (method, target) = target.strip_prefix("POST ").map_or((Method::GET, target), |it| (Method::POST, it));
+            let (method, target) = target.strip_prefix("POST ").map_or((Method::GET, target), |path| (Method::POST, path));
             let visit = Visit::new([10, 0, 0, client].into(), &method, &Uri::from_static(target));
             (0..count).for_each(|_| match status {
                 ..500 => service.add_success(visit, status),
@@ -21,17 +21,17 @@ fn serve(service: &ServiceEvidence, seconds: u32, requests: Requests<'_>) -> Opt
 }
 
 #[test]
-fn a_service_fails_if_its_visitors_do() {
+fn a_service_fails_if_its_clients_do() {
     let many: Vec<_> = (0..9).map(|client| (client, "/new", 502, 1)).collect();
     let cases: [(&str, Requests<'_>, _); 10] = [
         ("a page that has worked", &[(1, "/cart?id=2", 500, 1)], Some(500)),
         ("the first page", &[(1, "/", 500, 1)], Some(500)),
         ("many clients", &many, Some(502)),
-        ("no visitors", &[], None),
+        ("no clients", &[], None),
         ("missing pages", &[(1, "/gone", 404, 100)], None),
         ("an API without a first page", &[(1, "/", 503, 100)], None),
         ("a stranger alone", &[(2, "/broken", 500, 100)], None),
-        ("a stranger with a visitor's address", &[(1, "/broken", 500, 100), (1, "/cart?id=1", 200, 1)], None),
+        ("a stranger with a client's address", &[(1, "/broken", 500, 100), (1, "/cart?id=1", 200, 1)], None),
         ("a stranger alone, with a hostile value", &[(2, "/cart?id='", 500, 100)], None),
         ("a stranger with a hostile value", &[(2, "/cart?id='", 500, 100), (1, "/cart?id=1", 200, 1)], None),
     ];
@@ -50,7 +50,7 @@ fn a_service_fails_if_only_its_writes_do() {
     let service = ServiceEvidence::new();
     serve(&service, 5, &[page, order]);
     assert_eq!(serve(&service, 60, &[page, (2, "POST /order", 500, 5)]), None, "a stranger");
-    let mixed: Vec<_> = (2..6).flat_map(|it| [(it, "POST /login.php", 501, 1), (it, "/", 200, 2)]).collect();
+    let mixed: Vec<_> = (2..6).flat_map(|client| [(client, "POST /login.php", 501, 1), (client, "/", 200, 2)]).collect();
     assert_eq!(serve(&service, 60, &[]).or(serve(&service, 60, &mixed)), None, "scanners");
     serve(&service, 65, &[page, order]);
     serve(&service, 5, &[page, broken]);
@@ -65,13 +65,13 @@ struct Tasks([(TaskEvidence, Tally); 3]);
 
 impl Tasks {
     /// `rates`: the successes and faults of each task in a second. Returns which ones fail afterwards.
-    fn serve(&mut self, seconds: u32, first_is_on_trial: bool, rates: [[u32; 2]; 3]) -> [bool; 3] {
+    fn serve(&mut self, seconds: u32, first_is_canary: bool, rates: [[u32; 2]; 3]) -> [bool; 3] {
         for _ in 0..seconds {
             let mut siblings = Vec::new();
             for ((evidence, tally), [successes, faults]) in self.0.iter_mut().zip(rates) {
                 (0..successes).for_each(|_| tally.add_success());
                 (0..faults).for_each(|_| tally.add_fault(500));
-                siblings.push(Sibling { evidence, tally, is_on_trial: first_is_on_trial && siblings.is_empty() });
+                siblings.push(Sibling { evidence, tally, is_canary: first_is_canary && siblings.is_empty() });
             }
             compare(&mut siblings);
         }
@@ -81,30 +81,30 @@ impl Tasks {
 
 #[test]
 fn a_task_fails_if_it_is_clearly_worse_than_its_siblings() {
-    for (what, is_on_trial, rates, expected) in [
+    for (what, is_canary, rates, expected) in [
         ("one is broken", false, [[0, 10], [10, 0], [10, 0]], [true, false, false]),
         ("two are broken", false, [[0, 10], [0, 10], [10, 0]], [true, true, false]),
         ("the database is down", false, [[0, 10], [0, 10], [0, 10]], [false; 3]),
         ("all are flaky", true, [[7, 3], [8, 2], [8, 2]], [false; 3]),
         ("one page is broken", false, [[19, 1], [20, 0], [20, 0]], [false; 3]),
-        ("the same on trial", true, [[19, 1], [20, 0], [20, 0]], [true, false, false]),
-        ("a rare error on trial", true, [[999, 1], [1000, 0], [1000, 0]], [false; 3]),
+        ("the same for a canary", true, [[19, 1], [20, 0], [20, 0]], [true, false, false]),
+        ("a rare error of a canary", true, [[999, 1], [1000, 0], [1000, 0]], [false; 3]),
         ("the others get no requests", false, [[0, 10], [0, 0], [0, 0]], [false; 3]),
     ] {
-        assert_eq!(Tasks::default().serve(4, is_on_trial, rates), expected, "{what}");
+        assert_eq!(Tasks::default().serve(4, is_canary, rates), expected, "{what}");
     }
 }
 
 #[test]
-fn a_broken_page_fails_a_trial_until_that_page_works() {
+fn a_broken_page_fails_a_canary_until_that_page_works() {
     let (mut tasks, cart) =
         (Tasks::default(), Visit::new([10, 0, 0, 1].into(), &Method::GET, &Uri::from_static("/cart")));
     for is_broken in [false, true] {
-        tasks.0[0].1.add_tryout(cart, true);
+        tasks.0[0].1.add_canary_request(cart, true);
         tasks.serve(1, true, [[100, 1], [100, 0], [100, 0]]);
         assert_eq!(tasks.serve(30, true, [[100, 0]; 3])[0], is_broken);
     }
-    tasks.0[0].1.add_tryout(cart, false);
+    tasks.0[0].1.add_canary_request(cart, false);
     assert!(!tasks.serve(1, true, [[100, 0]; 3])[0]);
 }
 

@@ -1,6 +1,6 @@
 //! `make chaos`: a cluster of real processes under random faults.
 //!
-//! First, each kind of fault is injected alone, and `skep status` must name it in time (`trials`).
+//! First, each kind of fault is injected alone, and `skep status` must name it in time (`scenarios`).
 //!
 //! Then clients write, update the same objects concurrently, and send requests to the published port of every node.
 //! Observers watch containers, removed services and events. At the end, every acknowledged change must be on every
@@ -20,7 +20,7 @@ mod races;
 mod removed;
 mod report;
 mod schedule;
-mod trials;
+mod scenarios;
 mod writer;
 
 use std::path::{Path, PathBuf};
@@ -212,7 +212,7 @@ impl<'a> Run<'a> {
         let (lab, managers, begun) = (self.lab, &self.managers, self.begun);
         let injector =
             Injector { lab, managers, begun, length: Duration::MAX, stop: interrupted, absences: &self.absences };
-        if args.only.is_some() { Ok(()) } else { trials::run(&injector) }
+        if args.only.is_some() { Ok(()) } else { scenarios::run(&injector) }
     }
 
     /// Injects the seed's faults while the clients run.
@@ -249,7 +249,7 @@ impl<'a> Run<'a> {
             }
             // After this time, every request must succeed.
             injector.wait((SLOW_RECOVERY_TIME + FINAL_CHECK_TIME).saturating_sub(undone.elapsed()));
-            let unhealthy = trials::remaining(&injector, undone);
+            let unhealthy = scenarios::remaining(&injector, undone);
             self.end.store(true, Ordering::Relaxed);
             Ok(Results {
                 unhealthy,

@@ -11,9 +11,9 @@ use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 
 /// Faults pause once in this period. A request that still fails at the end of the pause is explained by no fault.
-const CALM_INTERVAL: Duration = Duration::from_secs(100);
+const FAULT_CYCLE: Duration = Duration::from_secs(100);
 /// The length of this pause.
-const CALM_TIME: Duration = Duration::from_secs(32);
+const FAULT_FREE_TIME: Duration = Duration::from_secs(32);
 
 /// A sequence of faults of one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -25,7 +25,7 @@ pub(crate) enum Lane {
     /// Fills disks, or makes them hang.
     Disks,
     /// Stops daemons, or limits their CPU time.
-    Processors,
+    Cpus,
     /// Demotes, promotes and removes nodes, and lets them join again.
     Members,
 }
@@ -64,7 +64,7 @@ pub(crate) enum Fault {
     Pause(Target),
     /// Repeatedly stops and continues the node's daemon. It is stopped most of the time.
     Starve(Target),
-    /// Limits the CPU time of these nodes' daemons to a percentage of one processor.
+    /// Limits the CPU time of these nodes' daemons to a percentage of one CPU.
     Throttle(Vec<usize>, u32),
     /// Demotes a manager.
     Demote(usize),
@@ -140,7 +140,7 @@ pub(crate) fn schedule(seed: u64, length: Duration, nodes: usize, managers: usiz
         };
         (fault, pause(random, 500..15_000))
     });
-    let processors = lane(&mut random, length, 5_000..30_000, |random| {
+    let cpus = lane(&mut random, length, 5_000..30_000, |random| {
         let fault = match random.random_range(0..4) {
             0 => return (Fault::Pause(target(random, nodes)), pause(random, 100..8_000)),
             1 => Fault::Starve(target(random, nodes)),
@@ -161,7 +161,7 @@ pub(crate) fn schedule(seed: u64, length: Duration, nodes: usize, managers: usiz
         (Lane::Processes, processes),
         (Lane::Networks, networks),
         (Lane::Disks, disks),
-        (Lane::Processors, processors),
+        (Lane::Cpus, cpus),
         (Lane::Members, members),
     ]
 }
@@ -178,9 +178,9 @@ fn lane(
     while at < length {
         at += pause(random, pauses.clone());
         let (fault, lasts) = next(random);
-        let cycles = u32::try_from(at.as_secs() / CALM_INTERVAL.as_secs()).unwrap_or(u32::MAX);
-        if at + lasts > CALM_INTERVAL * (cycles + 1) - CALM_TIME {
-            at = CALM_INTERVAL * (cycles + 1);
+        let cycles = u32::try_from(at.as_secs() / FAULT_CYCLE.as_secs()).unwrap_or(u32::MAX);
+        if at + lasts > FAULT_CYCLE * (cycles + 1) - FAULT_FREE_TIME {
+            at = FAULT_CYCLE * (cycles + 1);
             continue;
         }
         if at + lasts >= length {
@@ -206,8 +206,8 @@ mod tests {
             assert!(lane.len() > 2, "{lane:?}");
             assert!(lane.is_sorted_by(|a, b| a.at + a.lasts < b.at));
             assert!(lane.iter().all(|fault| fault.at + fault.lasts < length));
-            let calm = |at: Duration| at.as_secs() % CALM_INTERVAL.as_secs() >= (CALM_INTERVAL - CALM_TIME).as_secs();
-            assert!(!lane.iter().any(|fault| calm(fault.at) || calm(fault.at + fault.lasts)), "{lane:?}");
+            let is_fault_free = |at: Duration| at.as_secs() % FAULT_CYCLE.as_secs() >= (FAULT_CYCLE - FAULT_FREE_TIME).as_secs();
+            assert!(!lane.iter().any(|fault| is_fault_free(fault.at) || is_fault_free(fault.at + fault.lasts)), "{lane:?}");
         }
     }
 }

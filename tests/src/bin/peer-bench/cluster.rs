@@ -172,13 +172,13 @@ impl Contestant {
     fn leaders(&mut self) -> Result<Vec<f64>> {
         let mut times = Vec::new();
         for round in 0..20 {
-            let standing = |asked: &str| -> Result<Vec<(String, String)>> {
+            let manager_states = |asked: &str| -> Result<Vec<(String, String)>> {
                 let list = self.ok(asked, &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"])?;
                 Ok(list.lines().filter_map(|l| l.split_once(' ')).map(|(n, s)| (n.into(), s.trim().into())).collect())
             };
             let mut leader = String::new();
             retry(WAIT_TIMEOUT, POLL_INTERVAL, "all managers in place", || {
-                let all = standing(["n1", "n2", "n3"][round % 3])?;
+                let all = manager_states(["n1", "n2", "n3"][round % 3])?;
                 let known = all.iter().find(|(_, s)| s == "Leader").context("no leader")?;
                 ensure!(all.iter().all(|(_, s)| s == "Leader" || s == "Reachable"), "{all:?}");
                 leader.clone_from(&known.0);

@@ -15,7 +15,7 @@ use crate::{POLL_INTERVAL, WAIT_TIMEOUT};
 const LAB: &str = "bench-git";
 const STACKS: usize = 20;
 const PUSHES: usize = 9;
-/// Two looks of each stack.
+/// Two polls of each stack.
 const IDLE_PERIOD: Duration = Duration::from_mins(4);
 
 /// Writes the results into the document.
@@ -26,7 +26,7 @@ pub(crate) fn measure() -> Result<()> {
     Lab::down(&plan.name)?;
     let rows = measured?;
     let text = format!(
-        "three managers, and a private repository of `git http-backend` over HTTP. Each stack looks every two\n\
+        "three managers, and a private repository of `git http-backend` over HTTP. Each stack polls every two\n\
          minutes, the default. The share of a core is that of the three daemons and all containers, beyond an idle swarm.\n\n\
          | what | result | budget |\n|---|---|---|\n{}\n",
         rows.join("\n")
@@ -55,7 +55,7 @@ fn rows(lab: &Lab) -> Result<[String; 2]> {
     (0..STACKS).try_for_each(|number| skep(lab, &format!("stack rm s{number}")).map(drop))?;
     let mut seconds = Vec::new();
     for version in 1..=PUSHES {
-        // The follower limits the rate of its looks, and that delay must not be part of the measurement.
+        // The Git sync service limits the rate of its polls, and that delay must not be part of the measurement.
         sleep(Duration::from_secs(2));
         let (commit, pushed) = (server.commit(&[("compose.yaml", &compose(version))])?, Instant::now());
         ensure!(send_webhook(lab, "n1", "shop", &secret)? == "202");
@@ -83,7 +83,7 @@ fn idle_percent(lab: &Lab) -> Result<f64> {
     Ok(100.0 * (lab_seconds(lab)? - before) / IDLE_PERIOD.as_secs_f64())
 }
 
-/// The processor time of the daemons, which fetch, and of all shims and containers, with that of their ended children.
+/// The CPU time of the daemons, which fetch, and of all shims and containers, with that of their ended children.
 fn lab_seconds(lab: &Lab) -> Result<f64> {
     let daemons = ["n1", "n2", "n3"].map(|node| lab.daemon_pid(node));
     let is_own = |process: &procfs::process::Process| {

@@ -1,4 +1,4 @@
-//! A stack follows a repository of a real Git server. What counts is the page that a visitor gets.
+//! A stack follows a repository of a real Git server. What counts is the page that a client gets.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use skep_tests::git::{GitServer, LOGIN, send_webhook, webhook_secret};
 use skep_tests::{Cluster, api, eventually};
 
-use crate::routes::{Visitor, refused, skep};
+use crate::routes::{HttpClient, refused, skep};
 
 const COMPOSE: &str = r#"
 include: [jobs.yaml]
@@ -27,11 +27,11 @@ const JOBS: &str = "services: {migrate: {image: busybox, command: 'true', deploy
 const DOCKERFILE: &str =
     "FROM busybox\nRUN mkdir /www && cat /proc/sys/kernel/random/uuid > /www/id\nCOPY built /built\n";
 
-/// The stack `shop`, which looks only after a webhook.
+/// The stack `shop`, which polls only after a webhook.
 struct FollowedStack<'a> {
     cluster: &'a Cluster,
     server: GitServer,
-    visitor: Visitor<'a>,
+    http_client: HttpClient<'a>,
     secret: String,
     /// The manager that the test asks.
     node: String,
@@ -39,8 +39,8 @@ struct FollowedStack<'a> {
 
 impl<'a> FollowedStack<'a> {
     fn create(cluster: &'a Cluster) -> Result<Self> {
-        let (server, visitor) = (GitServer::start(&cluster.lab)?, Visitor::new(cluster)?);
-        let shop = Self { cluster, server, visitor, secret: String::new(), node: "n1".to_owned() };
+        let (server, http_client) = (GitServer::start(&cluster.lab)?, HttpClient::new(cluster)?);
+        let shop = Self { cluster, server, http_client, secret: String::new(), node: "n1".to_owned() };
         cluster.load_shell("n1")?;
         shop.set_secret("create", "git", "ada:wrong")?;
         shop.set_secret("create", "variables", "PASSWORD=first")?;
@@ -59,7 +59,7 @@ impl<'a> FollowedStack<'a> {
         refused(cluster, "n1", &format!("{follow}x"), "no branch")?;
         ensure!(shop.skep("service ls --quiet")?.is_empty(), "a refused request has left a service");
         let secret = webhook_secret(&shop.skep(&follow)?)?;
-        shop.visitor.trust(&shop.skep("route ca")?)?;
+        shop.http_client.trust(&shop.skep("route ca")?)?;
         Ok(Self { secret, ..shop })
     }
 
@@ -68,7 +68,7 @@ impl<'a> FollowedStack<'a> {
     }
 
     fn set_secret(&self, verb: &str, name: &str, text: &str) -> Result<()> {
-        self.skep(&format!("secret {verb} {name} {}", self.visitor.write("secret", text)?)).map(drop)
+        self.skep(&format!("secret {verb} {name} {}", self.http_client.write("secret", text)?)).map(drop)
     }
 
     fn details(&self) -> Result<Value> {
@@ -100,14 +100,14 @@ impl<'a> FollowedStack<'a> {
     fn await_condition(&self, kind: &str, text: &str) -> Result<()> {
         eventually(kind, || {
             let report = api(&self.cluster.lab.socket(&self.node), "/conditions")?;
-            let is_it = |it: &Value| it["Kind"] == kind && it["Message"].as_str().is_some_and(|it| it.contains(text));
+            let is_it = |condition: &Value| condition["Kind"] == kind && condition["Message"].as_str().is_some_and(|message| message.contains(text));
             ensure!(report["Conditions"].as_array().into_iter().flatten().any(is_it), "{text}: {report}");
             Ok(())
         })
     }
 
     fn require_page(&self, expected: &str) -> Result<()> {
-        let page = self.visitor.curl(&self.node, "https://shop.test")?;
+        let page = self.http_client.curl(&self.node, "https://shop.test")?;
         (page.trim() == expected).then_some(()).with_context(|| format!("expected {expected}, got {page}"))
     }
 
@@ -126,7 +126,7 @@ fn only_changes_are_deployed_and_faults_of_the_repository_remove_nothing() -> Re
 
     // Requests until the autoscaler adds a task.
     eventually("a second task", || {
-        shop.visitor.curl("n1", "https://shop.test/?[1-100]")?;
+        shop.http_client.curl("n1", "https://shop.test/?[1-100]")?;
         ensure!(cluster.tasks("n1", "shop_web")?.len() == 2);
         Ok(())
     })?;
@@ -183,7 +183,7 @@ fn only_changes_are_deployed_and_faults_of_the_repository_remove_nothing() -> Re
     }
 
     shop.skep("stack rm shop")?;
-    eventually("the end of the follower", || {
+    eventually("the end of the Git sync service", || {
         shop.skep("service ls --quiet")?.is_empty().then_some(()).context("left")
     })?;
     ensure!(shop.skep("stack ls --quiet")?.is_empty());
@@ -212,20 +212,20 @@ fn the_newest_commit_runs_unless_it_has_failed_or_a_user_has_rolled_back() -> Re
     shop.skep("stack rollback --to 1 shop")?;
     shop.await_condition("not-following", "by hand")?;
     let commit = shop.push(&word("WORD=word4"))?;
-    eventually("a look", || (shop.details()?["Source"]["Commit"] == commit).then_some(()).context("none"))?;
+    eventually("a poll", || (shop.details()?["Source"]["Commit"] == commit).then_some(()).context("none"))?;
     shop.require_page("built1 bound1 word1")?;
     shop.skep("stack follow shop")?;
     shop.require_page("built1 bound1 word4")?;
 
     // Another manager has no build cache, and still makes the same image.
-    let (leader, image) = (cluster.leader("n1")?, shop.visitor.curl("n1", "https://shop.test/id")?);
+    let (leader, image) = (cluster.leader("n1")?, shop.http_client.curl("n1", "https://shop.test/id")?);
     shop.node = if leader == "n1" { "n2" } else { "n1" }.to_owned();
     let commit = shop.push(&word("WORD=word5"))?;
     cluster.lab.kill_daemon(&leader)?;
     cluster.lab.restart_daemon(&leader)?;
     shop.await_commit(&commit)?;
     shop.require_page("built1 bound1 word5")?;
-    ensure!(shop.visitor.curl(&shop.node, "https://shop.test/id")? == image);
+    ensure!(shop.http_client.curl(&shop.node, "https://shop.test/id")? == image);
 
     shop.skep("stack unfollow shop")?;
     ensure!(shop.details()?["Source"].is_null() && !shop.skep("service ls")?.contains("follow-shop"));

@@ -89,7 +89,7 @@ impl Interpreter {
         let containers = self.serving_containers()?;
         let (node, container) = containers
             .iter()
-            .find(|(_, it)| text(&it["Labels"]["com.docker.swarm.task.name"]).starts_with(task_prefix))
+            .find(|(_, container)| text(&container["Labels"]["com.docker.swarm.task.name"]).starts_with(task_prefix))
             .context("the slot does not serve")?;
         self.skep(node, &format!("kill {}", text(&container["Id"]))).map(drop)
     }
@@ -138,7 +138,7 @@ fn service_line(service: &Value, containers: &[(String, Value)]) -> String {
     let name = text(&service["Spec"]["Name"]);
     let labels = containers.iter().map(|(_, container)| &container["Labels"]);
     let mut images: Vec<&str> =
-        labels.filter(|it| text(&it["com.docker.swarm.service.name"]) == name).map(|it| text(&it["image"])).collect();
+        labels.filter(|labels| text(&labels["com.docker.swarm.service.name"]) == name).map(|labels| text(&labels["image"])).collect();
     images.sort_unstable();
     let update = service["UpdateStatus"]["State"].as_str().map(|state| format!(", update {}", state.replace('_', "")));
     format!("{} serves [{}]{}", name.trim_start_matches("app_"), images.join(" "), update.unwrap_or_default())
@@ -182,7 +182,7 @@ mod long {
             "drain-without-room",
             "restart-during-pause",
             "rollback",
-            "start-first-waits-for-proof",
+            "start-first-waits-for-verification",
             "start-first-with-directory",
             "stop-first-on-full-node",
             "successor-without-room",

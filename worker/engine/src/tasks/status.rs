@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use skep_common::labels::{HTTP_READY, HttpProbe};
 use skep_common::phrases::NON_ZERO_EXIT;
-use skep_lifecycle::{Container, Facts, Flaw, Probe, Readiness};
+use skep_lifecycle::{Container, Facts, FailedCheck, Probe, Readiness};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{ContainerStatus, TaskState, TaskStatus};
 
@@ -21,8 +21,8 @@ pub(super) fn status(
     routed_at: Option<&HttpEndpoint>,
     probe: Option<&HttpProbe>,
 ) -> TaskStatus {
-    let flaw = match facts.readiness {
-        Readiness::Flawed(flaw) if facts.container == Container::Running => Some(flaw),
+    let failed_check = match facts.readiness {
+        Readiness::Failing(failed_check) if facts.container == Container::Running => Some(failed_check),
         _ => None,
     };
     let (exit, process) = (facts.exit(), facts.process);
@@ -36,7 +36,7 @@ pub(super) fn status(
         (None, TaskState::Failed, Some(why)) => format!("task: {NON_ZERO_EXIT} ({code}): {why}"),
         (None, TaskState::Failed, None) if oom_killed => format!("task: out of memory; {NON_ZERO_EXIT} ({code})"),
         (None, TaskState::Failed, None) => format!("task: {NON_ZERO_EXIT} ({code})"),
-        (None, TaskState::Running, _) => flaw.map(|flaw| flaw_error(flaw, routed_at, probe)).unwrap_or_default(),
+        (None, TaskState::Running, _) => failed_check.map(|failed_check| failed_check_error(failed_check, routed_at, probe)).unwrap_or_default(),
         _ => String::new(),
     };
     // The time of the change, which may be long before this daemon started.
@@ -56,10 +56,10 @@ pub(super) fn status(
             "started, waiting until it is healthy and accepts connections on its published ports"
         }
         (Container::Running, Readiness::Unhealthy | Readiness::Deregistered) => "started, and stopped: it is unhealthy",
-        (Container::Running, Readiness::Flawed(Flaw::ClosedPorts(_))) => {
+        (Container::Running, Readiness::Failing(FailedCheck::ClosedPorts(_))) => {
             "started, did not accept connections on its published ports in time"
         }
-        (Container::Running, Readiness::Flawed(_)) => "started, did not answer at its route in time",
+        (Container::Running, Readiness::Failing(_)) => "started, did not answer at its route in time",
         _ => message(state),
     };
     let error: String = error.chars().take(MAX_ERROR).collect();
@@ -81,36 +81,36 @@ pub(super) fn status(
         unready,
         unhealthy,
         http_port: routed_at.map_or(0, |at| at.address.port().into()),
-        http_status: if let Some(Flaw::Error(status)) = flaw { status.into() } else { 0 },
+        http_status: if let Some(FailedCheck::Error(status)) = failed_check { status.into() } else { 0 },
         // Its exit status is unknown.
         lost: exit.is_some_and(|exit| exit.code == 255 && exit.error.is_some() && !exit.oom_killed),
     }
 }
 
-fn flaw_error(flaw: Flaw, routed_at: Option<&HttpEndpoint>, probe: Option<&HttpProbe>) -> String {
+fn failed_check_error(failed_check: FailedCheck, routed_at: Option<&HttpEndpoint>, probe: Option<&HttpProbe>) -> String {
     let routed: Vec<String> = routed_at.iter().flat_map(|at| at.addresses()).map(|at| at.port().to_string()).collect();
     let (ports, http_port) = match &routed[..] {
         [] => ("its published ports".to_owned(), None),
         [port] => (format!("port {port} of its route"), Some(port)),
         _ => (format!("one of the ports {} of its routes", routed.join(", ")), None),
     };
-    let closed = format!("task: it accepts no connections on {ports}");
+    let closed = format!("task: not accepting connections on {ports}");
     let protocol = if routed_at.is_some_and(|at| at.has_tls) { " over TLS" } else { "" };
     let request = match probe.map_or(&[][..], |probe| &probe.requests) {
         [only] => format!("GET {}{protocol}", only.path),
         [] => format!("GET /{protocol}"),
         _ => format!("a request{protocol} on {ports}"),
     };
-    let advice = format!("if that is normal, give the label {HTTP_READY} another path");
-    match (flaw, http_port) {
-        (Flaw::ClosedPorts(None), _) => closed,
-        (Flaw::ClosedPorts(Some(other)), _) if other.ip().is_loopback() => {
+    let advice = format!("if that is expected, set the label {HTTP_READY} to another path");
+    match (failed_check, http_port) {
+        (FailedCheck::ClosedPorts(None), _) => closed,
+        (FailedCheck::ClosedPorts(Some(other)), _) if other.ip().is_loopback() => {
             format!("{closed}: it listens on {other}, not 0.0.0.0:{}", other.port())
         }
-        (Flaw::ClosedPorts(Some(other)), Some(port)) => format!("{closed}: it listens on {}, not {port}", other.port()),
-        (Flaw::ClosedPorts(Some(other)), None) => format!("{closed}: it listens on {}", other.port()),
-        (Flaw::Error(status), _) => format!("task: it answers {request} with status {status}; {advice}"),
-        (Flaw::Silence, _) => format!("task: it accepts connections, and does not answer {request}"),
+        (FailedCheck::ClosedPorts(Some(other)), Some(port)) => format!("{closed}: it listens on {}, not {port}", other.port()),
+        (FailedCheck::ClosedPorts(Some(other)), None) => format!("{closed}: it listens on {}", other.port()),
+        (FailedCheck::Error(status), _) => format!("task: {request} returns {status}; {advice}"),
+        (FailedCheck::Silence, _) => format!("task: it accepts connections, but {request} gets no response"),
     }
 }
 
@@ -153,7 +153,7 @@ mod tests {
         for (container, readiness, unready) in [
             (Container::Running, Readiness::Pending, true),
             (Container::Running, Readiness::Ready, false),
-            (Container::Running, Readiness::Flawed(Flaw::Silence), false),
+            (Container::Running, Readiness::Failing(FailedCheck::Silence), false),
             (Container::Running, Readiness::Unhealthy, true),
             // Its networks are being closed.
             (exited, Readiness::Ready, true),

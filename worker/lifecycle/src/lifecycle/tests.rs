@@ -61,12 +61,12 @@ fn the_straight_path() {
 }
 
 #[test]
-fn a_held_task_gets_only_its_image() {
-    let mut held = task(Desired::Ready, Facts::default());
-    assert_eq!(settle(&mut held, None), [Command::EnsureImage]);
-    assert_eq!(held.task_state(), TaskState::Ready);
-    assert_eq!(next(Desired::Running, &held.facts), Next { state: TaskState::Ready, command: Command::EnsureImage });
-    assert_eq!(next(Desired::Stopped, &held.facts), Next { state: TaskState::Shutdown, command: Command::Rest });
+fn a_prepared_task_gets_only_its_image() {
+    let mut successor = task(Desired::Ready, Facts::default());
+    assert_eq!(settle(&mut successor, None), [Command::EnsureImage]);
+    assert_eq!(successor.task_state(), TaskState::Ready);
+    assert_eq!(next(Desired::Running, &successor.facts), Next { state: TaskState::Ready, command: Command::EnsureImage });
+    assert_eq!(next(Desired::Stopped, &successor.facts), Next { state: TaskState::Shutdown, command: Command::Rest });
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub(super) async fn recover_all(
 ) -> Result<()> {
     let request = RecoveryRequest { repository: Some(repository), ..RecoveryRequest::default() };
     // Directories and the volumes of single replicas or global services can't follow a service to another node.
-    let (mut failed, names): (Vec<_>, Vec<_>) = restored.lost_volumes.iter().cloned().partition(|it| it.contains(':'));
+    let (mut failed, names): (Vec<_>, Vec<_>) = restored.lost_volumes.iter().cloned().partition(|volume| volume.contains(':'));
     for (id, (_, name)) in failed.iter().filter_map(|id| Some((id, id.split_once(':')?))) {
         if !name.starts_with('/') {
             warning(&format!(
@@ -63,7 +63,7 @@ pub(super) async fn recover_all(
     // A forecast changes nothing, and has the shortfalls of all services.
     wait_for_services(async || Ok(persistently(|| client.nodes().forecast_drain(&node, &[])).await?.shortfalls))
         .await?;
-    line("The services run. Unless this swarm is a trial, resume its backups: skep swarm backups enable")
+    line("The services run. Unless this is a test restore, resume its backups: skep swarm backups enable")
 }
 
 /// Waits until the managers count these volumes as lost. The recovery of any other one says why it is not.

@@ -1,12 +1,12 @@
 //! Each deployment ends with one true result, whatever fails and whatever users do in the meantime.
 
-use skep_plan::stack::{self, StackState};
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::DependencyCondition::{Completed, Healthy};
 use skep_proto::v1::DeploymentResult::{Deployed, Failed, Replaced, RolledBack};
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
+use skep_stacks::stack::{StackState, self};
 
 use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
 use crate::fixtures::{SECOND, attach, constrain, container, published, scale, task, volume};
@@ -16,7 +16,7 @@ const CLOSED: &str = "it accepts no connections";
 /// The node says that a task may get traffic, and has this error. The leader stores that.
 fn report_error(shop: &mut Shop, task: &Task, error: &str) {
     let mut status = TaskStatus { error: error.to_owned(), unready: false, ..task.status().clone() };
-    status.unready = skep_plan::proof::stays_unready(&shop.w.state, task, &status);
+    status.unready = skep_domain::verification::stays_unready(&shop.w.state, task, &status);
     let (id, reporter_node_id, status) = (task.id.clone(), task.node_id.clone(), Some(status));
     shop.commit(vec![Action::new(TaskChange { id, status, reporter_node_id, ..TaskChange::default() })]);
 }
@@ -113,7 +113,7 @@ fn what_users_change_during_a_deployment_is_never_undone_in_silence() {
     let table: [(Change, DeploymentResult, &str); 4] = [
         (|shop| shop.w.update(&shop.id("db"), |spec| scale(spec, 2)), Deployed, "it keeps that change"),
         (|shop| shop.w.update(&shop.id("web"), |spec| scale(spec, 2)), Deployed, "has replaced that change"),
-        (|shop| shop.w.update(&shop.id("db"), |it| container(it).image = "3".into()), Replaced, "db was changed"),
+        (|shop| shop.w.update(&shop.id("db"), |spec| container(spec).image = "3".into()), Replaced, "db was changed"),
         (|shop| shop.w.remove(&shop.id("web")), Replaced, "service web was removed during the deployment"),
     ];
     for (change, result, text) in table {
@@ -277,13 +277,13 @@ fn a_rollback_does_not_count_what_has_ended_in_its_former_revision() {
 }
 
 #[test]
-fn the_time_in_which_a_node_cannot_report_is_no_proof_that_a_new_task_works() {
+fn a_new_task_is_not_verified_while_its_node_cannot_report() {
     for (name, loses_leader) in [("web", true), ("new", true), ("web", false), ("new", false)] {
         let mut shop = Shop::new();
         shop.deploy(document([service("web", "1")]));
         shop.send(&request(document([service(name, "2")]))).unwrap();
         let runs =
-            |shop: &Shop| shop.service(name).is_some_and(|it| skep_plan::progress::of(&shop.w.state, &it).running == 1);
+            |shop: &Shop| shop.service(name).is_some_and(|service| skep_plan::progress::of(&shop.w.state, &service).running == 1);
         shop.until(100, |shop| runs(shop) && shop.image(name) == "2");
         let task = shop.w.ready(&shop.id(name)).remove(0);
         if loses_leader {

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_plan::{stack, validate};
 use skep_proto::id::{NodeFactsId, ServiceId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::DependencyCondition::{Completed, Healthy};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
+use skep_stacks::stack;
+use skep_admission::validate;
 
 use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
 use crate::fixtures::{annotations, attach, constrain, container, published, scale, spec, volume};
@@ -26,14 +27,14 @@ fn a_request_with_any_error_changes_nothing() {
     let circle = [after(service("a", "1"), "b", Healthy), after(service("b", "1"), "a", Healthy)];
     let table = [
         (
-            request(last(|it| it.endpoint = published(80, PublishMode::Ingress))),
+            request(last(|spec| spec.endpoint = published(80, PublishMode::Ingress))),
             "service z: port '80' is already in use",
         ),
-        (request(last(|it| attach(it, "nosuch"))), "service z: TaskTemplate.Networks: network nosuch not found"),
-        (request(last(|it| attach(it, "id0"))), "network id0 not found"),
-        (request(last(|it| constrain(it, "node.labels.a==b"))), "service z: no node satisfies its placement"),
-        (request(last(|it| it.annotations = annotations("other"))), "service other exists already"),
-        (request(last(|it| it.annotations = annotations("web"))), "the stack has service web twice"),
+        (request(last(|spec| attach(spec, "nosuch"))), "service z: TaskTemplate.Networks: network nosuch not found"),
+        (request(last(|spec| attach(spec, "id0"))), "network id0 not found"),
+        (request(last(|spec| constrain(spec, "node.labels.a==b"))), "service z: no node satisfies its placement"),
+        (request(last(|spec| spec.annotations = annotations("other"))), "service other exists already"),
+        (request(last(|spec| spec.annotations = annotations("web"))), "the stack has service web twice"),
         (
             request(with_objects(document([service("web", "2")]), "own", "")),
             "secret own: Data: a secret can't be empty",
@@ -83,7 +84,7 @@ fn a_service_starts_after_its_dependencies_and_an_idle_stack_needs_no_command() 
     assert_eq!(shop.w.tasks(&shop.id("migrate"))[0].observed(), TaskState::Complete);
     assert!(shop.finish(1).is_good());
     assert!(shop.plan().commands.is_empty());
-    // The watch of the revision lasts for five minutes.
+    // The monitoring period of the revision lasts for five minutes.
     (0..61).for_each(|_| shop.turn(5000));
     assert_eq!(shop.plan(), Default::default());
 }
@@ -398,7 +399,7 @@ fn a_rollback_asks_before_a_service_leaves_its_data() {
 fn deployments_and_rollbacks_keep_the_replicas_of_autoscaling() {
     let labels = crate::fixtures::map(&[("skep.replicas", "2..5"), ("skep.scale-on", "cpu=70")]);
     let file =
-        |image| document([with(service("web", image), |it| it.annotations.as_mut().unwrap().labels = labels.clone())]);
+        |image| document([with(service("web", image), |spec| spec.annotations.as_mut().unwrap().labels = labels.clone())]);
     let mut shop = Shop::new();
     shop.deploy(file("1"));
     let mut scaled = Arc::unwrap_or_clone(shop.service("web").unwrap());

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use skep_plan::stack::source::{self, NewValues};
-use skep_plan::tags::{self, LookFailure, TagLooks};
 use skep_proto::id::ServiceId;
+use skep_stacks::stack::source::{NewValues, self};
+use skep_domain::tags::PollFailure;
+use skep_stacks::tags::{TagPolls, self};
 
 use super::rights::{label, limited};
 use super::*;
@@ -68,11 +69,11 @@ fn without_stack() -> Shop {
     shop
 }
 
-/// A new leader makes all looks that it may, and gets this answer to each. Returns their number.
-fn answer(shop: &mut Shop, answer: &Result<String, LookFailure>) -> usize {
-    let (mut looks, now, mut count) = (TagLooks::default(), UnixTime::from_ns(shop.w.now), 0);
+/// A new leader makes all polls that it may, and gets this answer to each. Returns their number.
+fn answer(shop: &mut Shop, answer: &Result<String, PollFailure>) -> usize {
+    let (mut polls, now, mut count) = (TagPolls::default(), UnixTime::from_ns(shop.w.now), 0);
     loop {
-        let (begun, _) = looks.begin(&shop.w.state, now);
+        let (begun, _) = polls.begin(&shop.w.state, now);
         if begun.is_empty() {
             return count;
         }
@@ -88,7 +89,7 @@ fn answer(shop: &mut Shop, answer: &Result<String, LookFailure>) -> usize {
                     commands.into_iter().for_each(|command| shop.commit(command.commit));
                 }
             }
-            looks.end(query, now);
+            polls.end(query, now);
             count += 1;
         }
     }
@@ -115,11 +116,11 @@ fn crash(shop: &mut Shop, name: &str) {
     (0..60).for_each(|_| shop.turn(500));
 }
 
-/// A look at the stack's repository finds a commit. Returns the attempt that the follower gets, or 0.
+/// A poll of the stack's repository finds a commit. Returns the attempt that the Git sync service gets, or 0.
 fn push(shop: &mut Shop, commit: &str) -> u64 {
-    let look = SourceLook { commit: commit.to_owned(), ..SourceLook::default() };
-    let change = SourceChange { stack: "shop".to_owned(), kind: Some(source_change::Kind::Look(look)) };
-    let new = NewValues { follower_id: ServiceId::new("follower"), webhook_secret: "" };
+    let poll = SourcePoll { commit: commit.to_owned(), ..SourcePoll::default() };
+    let change = SourceChange { stack: "shop".to_owned(), kind: Some(source_change::Kind::Poll(poll)) };
+    let new = NewValues { git_sync_id: ServiceId::new("git-sync"), webhook_secret: "" };
     let (actions, answer) = source::change(&shop.w.state, &change, "", new, UnixTime::from_ns(shop.w.now)).unwrap();
     shop.commit(actions);
     answer.due_attempt
@@ -127,7 +128,7 @@ fn push(shop: &mut Shop, commit: &str) -> u64 {
 
 #[test]
 fn a_digest_is_deployed_only_if_it_has_stayed_for_the_delay() {
-    // The time before a look, what it finds, what runs afterwards, and the condition.
+    // The time before a poll, what it finds, what runs afterwards, and the condition.
     let table = [
         (0, 1, 1, ""),
         (0, 2, 1, "gets the new image"),
@@ -149,7 +150,7 @@ fn a_digest_is_deployed_only_if_it_has_stayed_for_the_delay() {
         assert!(condition.is_empty() || reports(&shop.w, condition), "row {row}");
         let index = shop.w.index;
         answer(&mut shop, &Ok(digest(found)));
-        assert_eq!(shop.w.index, index, "row {row}: a look without news is stored");
+        assert_eq!(shop.w.index, index, "row {row}: a poll without news is stored");
     }
     (10..18).for_each(|number| find(&mut shop, DELAY / 2, number));
     assert_eq!(shop.image("web"), image(2));
@@ -169,7 +170,7 @@ fn an_update_that_fails_or_that_a_user_undoes_is_not_repeated() {
     release(&mut shop, BAD);
     assert_eq!((shop.image("web"), shop.w.service("web").revision), (image(1), rolled_back.revision + 12));
 
-    // No look sees the service with this digest.
+    // No poll sees the service with this digest.
     shop.w.update("web", |spec| container(spec).image = image(3));
     shop.w.update("web", |spec| container(spec).image = image(1));
     release(&mut shop, 3);
@@ -190,7 +191,7 @@ fn the_services_of_a_stack_get_a_digest_with_one_revision() {
     let db = shop.tasks("db");
     find(&mut shop, 0, 2);
     let later = UnixTime::from_ns(shop.w.now + DELAY);
-    let query = TagLooks::default().begin(&shop.w.state, later).0.remove(0);
+    let query = TagPolls::default().begin(&shop.w.state, later).0.remove(0);
     assert_eq!(tags::due(&shop.w.state, &query, &digest(2), later).len(), 1, "one dry run for both services");
     find(&mut shop, DELAY, 2);
     let revision = shop.finish(2);
@@ -281,7 +282,7 @@ fn a_request_keeps_the_digest_of_its_stack_unless_that_has_failed() {
 }
 
 #[test]
-fn a_late_failure_of_an_amendment_does_not_undo_the_rollback_of_a_user() {
+fn a_late_failure_of_an_automatic_revision_does_not_undo_the_rollback_of_a_user() {
     let files = |db| document([following("web"), service("db", db)]);
     let mut shop = with_stack(files("good"));
     shop.deploy(files("bad"));
@@ -295,7 +296,7 @@ fn a_late_failure_of_an_amendment_does_not_undo_the_rollback_of_a_user() {
 }
 
 #[test]
-fn an_amendment_has_the_settings_of_a_request_that_changes_nothing_else() {
+fn an_automatic_revision_has_the_settings_of_a_request_that_changes_nothing_else() {
     let mut shop = with_stack(only_web(1, 1));
     let keep = DeployStackRequest { keeps_failure: true, ..request(only_web(1, 1)) };
     assert_eq!(shop.run(&keep).number, 2);
@@ -305,7 +306,7 @@ fn an_amendment_has_the_settings_of_a_request_that_changes_nothing_else() {
 }
 
 #[test]
-fn a_commit_waits_for_an_amendment_and_stays_failed_after_it() {
+fn a_commit_waits_for_an_automatic_revision_and_stays_failed_after_it() {
     let mut shop = with_stack(only_web(1, 1));
     shop.commit(vec![Action::put(StackSource { id: "shop".to_owned(), ..StackSource::default() })]);
     let files = document([resolved(following("web"), 1), service("db", BROKEN)]);
@@ -317,7 +318,7 @@ fn a_commit_waits_for_an_amendment_and_stays_failed_after_it() {
     (10..20).for_each(|number| release(&mut shop, number));
     assert!(pinned(&shop, "web") == image(19) && reports(&shop.w, "for commit b, has failed"));
 
-    assert_eq!(push(&mut shop, "c"), 0, "the amendment is watched");
+    assert_eq!(push(&mut shop, "c"), 0, "the automatic revision is monitored");
     shop.w.skip(DELAY);
     let attempt = push(&mut shop, "c");
     let answer = shop.send(&broken(attempt)).unwrap();
@@ -326,7 +327,7 @@ fn a_commit_waits_for_an_amendment_and_stays_failed_after_it() {
 
 #[test]
 fn a_digest_that_was_rolled_back_does_not_reach_a_service_with_a_longer_delay() {
-    let mut shop = with_stack(document([following("web"), with(following("worker"), |it| label(it, FOLLOW, "1h"))]));
+    let mut shop = with_stack(document([following("web"), with(following("worker"), |spec| label(spec, FOLLOW, "1h"))]));
     release(&mut shop, 2);
     shop.run(&rollback(0));
     find(&mut shop, 6 * DELAY, 2);
@@ -337,7 +338,7 @@ fn a_digest_that_was_rolled_back_does_not_reach_a_service_with_a_longer_delay() 
 }
 
 #[test]
-fn an_amendment_that_a_change_by_hand_ends_does_not_count_where_it_has_not_arrived() {
+fn an_automatic_revision_that_a_manual_change_ends_counts_only_where_it_was_applied() {
     let mut shop = with_stack(application(1));
     find(&mut shop, 0, 2);
     shop.w.skip(DELAY);
@@ -384,8 +385,8 @@ fn a_followed_tag_gives_a_token_no_more_rights() {
     let mut shop = cluster();
     shop.run(&limited(document([following("shop_web")])));
     let now = UnixTime::from_ns(shop.w.now);
-    let mut looks = TagLooks::default();
-    let query = looks.begin(&shop.w.state, now).0.remove(0);
+    let mut polls = TagPolls::default();
+    let query = polls.begin(&shop.w.state, now).0.remove(0);
     let rights = Rights { role: AccessRole::Deploy.into(), stacks: vec!["shop".to_owned()], ..Rights::default() };
     assert_eq!(query.rights(), Some(rights));
     release(&mut shop, 2);
@@ -400,7 +401,7 @@ fn a_followed_tag_gives_a_token_no_more_rights() {
 }
 
 #[test]
-fn a_registry_gets_one_look_for_each_tag_and_login_and_none_during_its_pause() {
+fn a_registry_gets_one_poll_for_each_tag_and_login_and_none_during_its_pause() {
     let mut shop = without_stack();
     let mut add = |name: &str, image: &str, auth: &str| {
         let mut spec = following(name).spec.unwrap();
@@ -416,9 +417,9 @@ fn a_registry_gets_one_look_for_each_tag_and_login_and_none_during_its_pause() {
     shop.commit(vec![Action::put(ImageName { id: "shop-web:latest".to_owned(), newest, ..ImageName::default() })]);
     assert!(reports(&shop.w, "built or loaded in the swarm"));
 
-    assert_eq!(answer(&mut shop, &Err(LookFailure::because("it is down"))), 4);
+    assert_eq!(answer(&mut shop, &Err(PollFailure::because("it is down"))), 4);
     assert!(reports(&shop.w, "service same does not follow web:1: it is down"));
-    let pause = |seconds| Err(LookFailure { error: "429".to_owned(), pause: Some(Duration::from_secs(seconds)) });
+    let pause = |seconds| Err(PollFailure { error: "429".to_owned(), pause: Some(Duration::from_secs(seconds)) });
     assert_eq!(answer(&mut shop, &pause(0)), 3, "one for each registry and login");
     assert_eq!(answer(&mut shop, &pause(0)), 0, "each pause has a minute");
     shop.w.skip(60 * SECOND);
@@ -431,26 +432,26 @@ fn a_registry_gets_one_look_for_each_tag_and_login_and_none_during_its_pause() {
     assert_eq!(answer(&mut shop, &Ok(digest(1))), 4);
     assert!(!reports(&shop.w, "does not follow web"));
 
-    // A look that still deploys does not occupy its registry.
-    let (mut looks, now) = (TagLooks::default(), UnixTime::from_ns(shop.w.now));
-    let first = looks.begin(&shop.w.state, now).0;
-    first.iter().for_each(|query| looks.release_registry(query));
-    let second = looks.begin(&shop.w.state, now).0;
+    // A poll that still deploys does not occupy its registry.
+    let (mut polls, now) = (TagPolls::default(), UnixTime::from_ns(shop.w.now));
+    let first = polls.begin(&shop.w.state, now).0;
+    first.iter().for_each(|query| polls.release_registry(query));
+    let second = polls.begin(&shop.w.state, now).0;
     assert!(first.len() == 2 && second.len() == 1 && !first.contains(&second[0]));
 }
 
 #[test]
-fn the_time_between_looks_follows_from_the_delay() {
+fn the_time_between_polls_follows_from_the_delay() {
     for (delay, of_token, seconds) in
         [("0s", false, 60), ("1ms", false, 1), ("20s", false, 20), ("20s", true, 60), ("3d", false, 300)]
     {
         let mut shop = without_stack();
         shop.w.update("web", |spec| label(spec, FOLLOW, delay));
         shop.commit(vec![Action::put(Service { of_token, ..shop.w.service("web").as_ref().clone() })]);
-        let (mut looks, now) = (TagLooks::default(), UnixTime::from_ns(shop.w.now));
-        let query = looks.begin(&shop.w.state, now).0.remove(0);
-        looks.end(query, now);
-        assert_eq!(looks.begin(&shop.w.state, now).1, Some(now + Duration::from_secs(seconds)), "{delay}");
+        let (mut polls, now) = (TagPolls::default(), UnixTime::from_ns(shop.w.now));
+        let query = polls.begin(&shop.w.state, now).0.remove(0);
+        polls.end(query, now);
+        assert_eq!(polls.begin(&shop.w.state, now).1, Some(now + Duration::from_secs(seconds)), "{delay}");
     }
 }
 

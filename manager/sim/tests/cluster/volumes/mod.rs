@@ -5,8 +5,9 @@ mod waiting;
 
 use std::collections::BTreeMap;
 
-use skep_plan::{assignment, volumes};
+use skep_plan::assignment;
 use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
+use skep_domain::volumes;
 
 use super::*;
 use crate::fixtures::map;
@@ -137,7 +138,7 @@ fn a_reader_that_stays_behind_its_writer_is_reported() {
     const PROBLEM: &str = "web reads directory /srv/html on host-node0, but cron writes to it on host-node1";
     let mut w = Stepper::new(3);
     let [first, second] = ["node.id==node0", "node.id==node1"]
-        .map(|it| of_shop(&mut w, constrained(mounting("cron", 1, &["/srv/html"]), it)));
+        .map(|constraint| of_shop(&mut w, constrained(mounting("cron", 1, &["/srv/html"]), constraint)));
     let web = of_shop(&mut w, reading(mounting("web", 1, &["/srv/html"]), true));
     w.start("cron", first);
     w.start("web", web);
@@ -259,9 +260,9 @@ fn replicas_that_would_divide_a_directory_get_a_warning() {
 
 #[test]
 fn a_new_volume_avoids_the_nodes_that_keep_earlier_data_of_its_name() {
-    for (keeper, other) in [("node0", "node1"), ("node1", "node0")] {
+    for (retaining_node, other) in [("node0", "node1"), ("node1", "node0")] {
         let mut w = Stepper::new(2);
-        report(&mut w, keeper, |report| _ = report.kept.insert("data".into(), 0));
+        report(&mut w, retaining_node, |report| _ = report.retained.insert("data".into(), 0));
         w.start("db", mounting("db", 1, &["data"]));
         assert_eq!(node_of(&w, "db"), other);
     }
@@ -385,12 +386,12 @@ fn shared_volumes_and_those_of_each_node_bind_nothing() {
     w.start("external", mounting("external", 1, &["nfs"]));
     assert_ne!(node_of(&w, "external"), "node0", "it would get a local volume there");
     let ids: Vec<_> = w.state.volumes().map(|volume| volume.id.as_str()).collect();
-    assert_eq!(ids, ["global.node0:logs", "global.node1:logs", "global.node2:logs"], "these only record stamps");
+    assert_eq!(ids, ["global.node0:logs", "global.node1:logs", "global.node2:logs"], "these only record data versions");
     assert_eq!((w.ready("global").len(), w.ready("many").len()), (3, 3));
 }
 
 #[test]
-fn a_name_without_an_owner_is_looked_for_on_the_nodes() {
+fn a_name_without_a_node_is_looked_for_on_the_nodes() {
     let mut w = Stepper::new(3);
     has(&mut w, "node2", "one");
     w.start("one", mounting("one", 1, &["one"]));
@@ -632,21 +633,21 @@ fn the_state_refuses_a_second_writer_and_one_on_another_node() {
         let mut next = Task { id: "next".into(), meta: None, node_id: node.into(), status, ..w.ready("db").remove(0) };
         assert!(!accepts(Action::put(next.clone())), "{node}");
         next.set_desired_state(TaskState::Ready);
-        assert!(accepts(Action::put(next)), "{node}: a held task does not write");
+        assert!(accepts(Action::put(next)), "{node}: a prepared task does not write");
         let desired_state = Some(TaskState::Running.into());
         assert!(!accepts(Action::new(TaskChange { id: "next".into(), desired_state, ..TaskChange::default() })));
     }
 }
 
-fn has_stamp(w: &mut Stepper, node: &str, (identity, epoch, generation): (u64, u64, u64)) {
-    let stamp = Some(VolumeStamp { identity, epoch, generation });
-    report_volume(w, node, "data", VolumeFacts { stamp, ..VolumeFacts::default() });
+fn has_data_version(w: &mut Stepper, node: &str, (identity, epoch, generation): (u64, u64, u64)) {
+    let data_version = Some(DataVersion { identity, epoch, generation });
+    report_volume(w, node, "data", VolumeFacts { data_version, ..VolumeFacts::default() });
     w.settle();
 }
 
 #[test]
 fn no_task_starts_on_other_or_older_data() {
-    for (node, stamp, why) in [
+    for (node, data_version, why) in [
         ("node0", (1, 0, 6), None),
         ("node0", (1, 0, 4), Some("has older data")),
         ("node0", (2, 0, 9), Some("has another volume")),
@@ -656,11 +657,11 @@ fn no_task_starts_on_other_or_older_data() {
     ] {
         let mut w = Stepper::new(2);
         w.start("db", mounting("db", 1, &["data"]));
-        has_stamp(&mut w, "node0", (1, 0, 5));
-        has_stamp(&mut w, node, stamp);
+        has_data_version(&mut w, "node0", (1, 0, 5));
+        has_data_version(&mut w, node, data_version);
         w.fail(&w.ready("db")[0].id);
         w.rest(20);
-        assert_eq!(volumes::problems(&w.state).len(), usize::from(why.is_some()), "{stamp:?}");
+        assert_eq!(volumes::problems(&w.state).len(), usize::from(why.is_some()), "{data_version:?}");
         match why {
             Some(why) => assert!(reason(&w, "db").contains(why), "{}", reason(&w, "db")),
             None => assert_eq!(node_of(&w, "db"), "node0"),
@@ -673,7 +674,7 @@ fn a_replica_whose_volume_is_gone_waits_for_the_user() {
     let mut w = Stepper::new(2);
     w.start("db", mounting("db", 2, &["data"]));
     let first = w.ready("db").into_iter().find(|task| task.slot == 1).unwrap();
-    has_stamp(&mut w, &first.node_id, (1, 0, 1));
+    has_data_version(&mut w, &first.node_id, (1, 0, 1));
     report(&mut w, &first.node_id, |report| report.present.clear());
     w.fail(&first.id);
     w.rest(20);

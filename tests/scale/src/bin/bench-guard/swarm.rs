@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use skep_plan::assignment::Delta;
-use skep_plan::{Heartbeat, Inputs, Planner, validate};
+use skep_plan::Planner;
 use skep_proto::formats::WIRE;
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action, ServiceSpec, TaskState};
 use skep_state::{State, Value};
+use skep_domain::round::inputs::{Heartbeat, Inputs};
+use skep_admission::validate;
 
 use crate::{id, node};
 
@@ -191,13 +193,13 @@ impl Swarm {
     }
 }
 
-/// Hardly any time passes here, so a task is proven as soon as it runs.
+/// Hardly any time passes here, so a task is verified as soon as it runs.
 pub(crate) fn report(task: &v1::Task, state: TaskState) -> Action {
     let status = Some(v1::TaskStatus { state: state.into(), ..Default::default() });
     Action::new(v1::TaskChange {
         id: task.id.clone(),
         status,
-        proven: state == TaskState::Running,
+        verified: state == TaskState::Running,
         ..Default::default()
     })
 }

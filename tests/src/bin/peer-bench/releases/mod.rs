@@ -1,11 +1,11 @@
-//! Deploys bad and good releases while visitors send requests, with Skep and with Docker Swarm behind Traefik.
+//! Deploys bad and good releases while clients send requests, with Skep and with Docker Swarm behind Traefik.
 //!
-//! For a quick run, `SKEP_RELEASES=errors,port` selects groups of `trials.rs`, and `SKEP_PEER=no` leaves out Docker.
+//! For a quick run, `SKEP_RELEASES=errors,port` selects groups of `scenarios.rs`, and `SKEP_PEER=no` leaves out Docker.
 //! Such a run only prints its results.
 
 mod load;
 mod stack;
-mod trials;
+mod scenarios;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,17 +15,17 @@ use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 use skep_lab::layout::OUTSIDE;
 use skep_net_kernel::ns::Namespace;
-use skep_tests::{client, program, shell_archive};
+use skep_tests::{client, artifact, shell_archive};
 
 use self::load::{RATE, TIMEOUT};
 use self::stack::{Event, Measurement, PROXY_NETWORK};
-use self::trials::{GUNICORN, Group, PHP, Trial};
+use self::scenarios::{GUNICORN, Group, PHP, Scenario};
 use crate::report::{Summary, publish, replace_in_readme};
 use crate::stage::{Contestant, Engine, command, on_stage_with};
 
 #[derive(Debug, Serialize)]
 struct Row {
-    trial: Trial,
+    scenario: Scenario,
     skep: Measurement,
     swarm: Option<Measurement>,
 }
@@ -34,28 +34,28 @@ struct Row {
 pub(crate) fn compare() -> Result<()> {
     let selection = env::var("SKEP_RELEASES").ok();
     let with_peer = !env::var("SKEP_PEER").is_ok_and(|value| value == "no");
-    let [compared, good] = [trials::compared(), trials::good()].map(|mut groups| {
-        groups.retain(|(name, _)| selection.as_ref().is_none_or(|names| names.split(',').any(|it| it == *name)));
+    let [compared, good] = [scenarios::compared(), scenarios::good()].map(|mut groups| {
+        groups.retain(|(name, _)| selection.as_ref().is_none_or(|names| names.split(',').any(|selected| selected == *name)));
         groups
     });
-    ensure!(compared.len() + good.len() > 0, "SKEP_RELEASES names no group of releases/trials.rs");
+    ensure!(compared.len() + good.len() > 0, "SKEP_RELEASES names no group of releases/scenarios.rs");
 
     let mut rows = measure(Engine::Skep, &[compared.as_slice(), &good].concat())?
         .into_iter()
-        .map(|(trial, skep)| Row { trial, skep, swarm: None })
+        .map(|(scenario, skep)| Row { scenario, skep, swarm: None })
         .collect::<Vec<_>>();
-    if with_peer && rows.iter().any(|row| row.trial.compared) {
+    if with_peer && rows.iter().any(|row| row.scenario.compared) {
         match measure(Engine::Docker28, &compared) {
             Ok(measured) => {
-                let compared_rows = rows.iter_mut().filter(|row| row.trial.compared);
+                let compared_rows = rows.iter_mut().filter(|row| row.scenario.compared);
                 compared_rows.zip(measured).for_each(|(row, (_, swarm))| row.swarm = Some(swarm));
             }
             Err(error) => eprintln!("Docker Swarm with Traefik does not run here: {error:#}"),
         }
     }
 
-    let (compared, good) = rows.split_at(compared.iter().map(|(_, trials)| trials.len()).sum());
-    let releases: usize = good.iter().map(|row| row.trial.releases).sum();
+    let (compared, good) = rows.split_at(compared.iter().map(|(_, scenarios)| scenarios.len()).sum());
+    let releases: usize = good.iter().map(|row| row.scenario.releases).sum();
     let deployed = good.iter().flat_map(|row| &row.skep.events).filter(|(event, _)| *event == Event::Deployed).count();
     let total = format!("Skep deployed {deployed} of {releases} good releases");
     let text = format!(
@@ -63,7 +63,7 @@ pub(crate) fn compare() -> Result<()> {
          check. Each stack gets {RATE} requests per second over plain HTTP, a tenth of them POST, whether or not earlier ones have an \
          answer. A request has failed unless it gets status 200 within {} s. Times count from the start of the command. Requests \
          are counted until 2 s after the result; for a bad release for at least 15 s, and 45 s if it crashes late. Up to five stacks run \
-         at the same time. Skep is the unoptimised program of the tests, and its stack files have no settings for updates.\n\n\
+         at the same time. Skep is the unoptimised binary of the tests, and its stack files have no settings for updates.\n\n\
          Docker 28 has `order: start-first` (`stop-first` with the volume) and `failure_action: rollback`. Traefik reads its \
          tasks every second instead of every 15 s, and sends requests to their addresses (`endpoint_mode: dnsrr`, so that \
          the kernel needs no IPVS). It has no health check and no middleware.\n\n{}\n{total}:\n\n{}",
@@ -76,7 +76,7 @@ pub(crate) fn compare() -> Result<()> {
         return Ok(());
     }
     publish("releases", "Bad and good releases", &text, &rows)?;
-    let short = table(compared.chunk_by(|a, b| a.trial.title == b.trial.title), true);
+    let short = table(compared.chunk_by(|a, b| a.scenario.title == b.scenario.title), true);
     replace_in_readme(
         "releases",
         &format!(
@@ -86,34 +86,34 @@ pub(crate) fn compare() -> Result<()> {
     )
 }
 
-/// Runs one group after the other. Docker Swarm runs only the trials that are compared.
-fn measure(engine: Engine, groups: &[Group]) -> Result<Vec<(Trial, Measurement)>> {
+/// Runs one group after the other. Docker Swarm runs only the scenarios that are compared.
+fn measure(engine: Engine, groups: &[Group]) -> Result<Vec<(Scenario, Measurement)>> {
     on_stage_with(program, engine, 1, |contestant| {
         let contestant = &*contestant;
         [GUNICORN, PHP].into_iter().try_for_each(|application| import(contestant, application))?;
         if engine != Engine::Skep {
             start_traefik(contestant)?;
         }
-        let visitors = PathBuf::from(format!("/proc/{}/ns/net", contestant.lab.init(OUTSIDE)?.pid));
+        let clients = PathBuf::from(format!("/proc/{}/ns/net", contestant.lab.init(OUTSIDE)?.pid));
         // Threads inherit the namespace.
-        Namespace::open(&visitors)?.run(|| {
+        Namespace::open(&clients)?.run(|| {
             let measured = groups.iter().map(|group| measure_group(contestant, group));
             Ok(measured.collect::<Result<Vec<_>>>()?.into_iter().flatten().collect())
         })?
     })
 }
 
-fn measure_group(contestant: &Contestant, (name, trials): &Group) -> Result<Vec<(Trial, Measurement)>> {
+fn measure_group(contestant: &Contestant, (name, scenarios): &Group) -> Result<Vec<(Scenario, Measurement)>> {
     thread::scope(|scope| {
-        let trials = trials.iter().filter(|trial| trial.compared || contestant.engine == Engine::Skep);
-        let threads: Vec<_> = trials
+        let scenarios = scenarios.iter().filter(|scenario| scenario.compared || contestant.engine == Engine::Skep);
+        let threads: Vec<_> = scenarios
             .enumerate()
-            .map(|(index, trial)| {
-                let name = format!("{name}{index}-{}", trial.application);
-                scope.spawn(move || (*trial, stack::measure(contestant, trial, &name)))
+            .map(|(index, scenario)| {
+                let name = format!("{name}{index}-{}", scenario.application);
+                scope.spawn(move || (*scenario, stack::measure(contestant, scenario, &name)))
             })
             .collect();
-        threads.into_iter().map(|thread| thread.join().ok().context("a trial panicked")).collect()
+        threads.into_iter().map(|thread| thread.join().ok().context("a scenario panicked")).collect()
     })
 }
 
@@ -154,7 +154,7 @@ fn table<'a>(lines: impl Iterator<Item = &'a [Row]>, with_swarm: bool) -> String
     }
     .to_owned();
     for rows in lines {
-        let Trial { title, application, replicas, .. } = rows[0].trial;
+        let Scenario { title, application, replicas, .. } = rows[0].scenario;
         let variant = if rows.len() == 1 { format!(" ({replicas} × {application})") } else { String::new() };
         text += &format!("| {title}{variant} | {} |", cells(&rows.iter().map(|row| &row.skep).collect::<Vec<_>>()));
         if with_swarm {
@@ -171,7 +171,7 @@ fn cells(measurements: &[&Measurement]) -> String {
         return "not measured | ".to_owned();
     }
     let mut times: BTreeMap<Event, Vec<f64>> = BTreeMap::new();
-    for (event, seconds) in measurements.iter().flat_map(|it| &it.events) {
+    for (event, seconds) in measurements.iter().flat_map(|measurement| &measurement.events) {
         times.entry(*event).or_default().push(seconds.round());
     }
     let is_single = times.values().all(|seconds| seconds.len() == 1) && measurements.len() == 1;
@@ -190,9 +190,9 @@ fn cells(measurements: &[&Measurement]) -> String {
         format!("{count}{what} after {range} s")
     };
     let mut parts: Vec<String> = times.iter().map(describe).collect();
-    let incomplete = measurements.iter().filter(|it| it.error.is_some()).count();
+    let incomplete = measurements.iter().filter(|measurement| measurement.error.is_some()).count();
     parts.extend((incomplete > 0).then(|| format!("{incomplete} × **not completed**")));
-    let failed: u32 = measurements.iter().flat_map(|it| it.requests.failed.values()).sum();
-    let sent: u32 = measurements.iter().map(|it| it.requests.sent).sum();
+    let failed: u32 = measurements.iter().flat_map(|measurement| measurement.requests.failed.values()).sum();
+    let sent: u32 = measurements.iter().map(|measurement| measurement.requests.sent).sum();
     format!("{} | {failed} of {sent}", parts.join("; "))
 }

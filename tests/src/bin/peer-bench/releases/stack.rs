@@ -1,4 +1,4 @@
-//! Runs one trial as a stack of Skep or Docker Swarm, and records what happens to its releases.
+//! Runs one scenario as a stack of Skep or Docker Swarm, and records what happens to its releases.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
@@ -14,7 +14,7 @@ use skep_tests::status::findings;
 use tempfile::NamedTempFile;
 
 use super::load::{Requests, Site};
-use super::trials::{Change, PHP, Trial};
+use super::scenarios::{Change, PHP, Scenario};
 use crate::WAIT_TIMEOUT;
 use crate::stage::{Contestant, Engine};
 
@@ -22,7 +22,7 @@ use crate::stage::{Contestant, Engine};
 pub(super) const PROXY_NETWORK: &str = "proxy";
 /// What Skep has to print for the wrong port.
 const CAUSE: &str = "listens on 8080, not 8000";
-/// Several stacks poll at the same time, on the processors that are measured.
+/// Several stacks poll at the same time, on the CPUs that are measured.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Requests go on for this long after a result, because old tasks may stop after it.
 const AFTER_RESULT: Duration = Duration::from_secs(2);
@@ -43,23 +43,23 @@ pub(super) struct Measurement {
     /// Each with the seconds since the start of its release.
     pub(super) events: Vec<(Event, f64)>,
     pub(super) requests: Requests,
-    /// Why the trial could not be completed.
+    /// Why the scenario could not be completed.
     pub(super) error: Option<String>,
 }
 
 struct Stack<'a> {
     contestant: &'a Contestant,
-    trial: &'a Trial,
+    scenario: &'a Scenario,
     name: String,
     service: String,
     file: NamedTempFile,
 }
 
-/// Call it in the network namespace of the visitors. `name` has to be new: the volume of a stack stays.
-pub(super) fn measure(contestant: &Contestant, trial: &Trial, name: &str) -> Measurement {
+/// Call it in the network namespace of the clients. `name` has to be new: the volume of a stack stays.
+pub(super) fn measure(contestant: &Contestant, scenario: &Scenario, name: &str) -> Measurement {
     let mut measurement = Measurement::default();
     let result = NamedTempFile::new().map_err(Into::into).and_then(|file| {
-        let stack = Stack { contestant, trial, name: name.to_owned(), service: format!("{name}_web"), file };
+        let stack = Stack { contestant, scenario, name: name.to_owned(), service: format!("{name}_web"), file };
         let result = stack.run(&mut measurement);
         if let Err(error) = contestant.ok("n1", &["stack", "rm", name]) {
             eprintln!("stack {name} was not removed: {error:#}");
@@ -82,16 +82,16 @@ impl Stack<'_> {
         ensure!(self.apply(0, &mut Vec::new())? == Some(0), "the first deployment failed");
         let mut containers = BTreeSet::new();
         retry(Duration::from_secs(60), POLL_INTERVAL, "answers of all replicas", || {
-            for _ in 0..self.trial.replicas {
+            for _ in 0..self.scenario.replicas {
                 containers.insert(site.request("GET")?);
             }
-            ensure!(containers.len() >= self.trial.replicas, "only {containers:?} answer");
+            ensure!(containers.len() >= self.scenario.replicas, "only {containers:?} answer");
             Ok(())
         })?;
-        if self.trial.mode == "database" {
+        if self.scenario.mode == "database" {
             self.contestant.ok("n1", &["service", "scale", &format!("{}_db=0", self.name)])?;
         }
-        let releases = || (1..=self.trial.releases).try_for_each(|it| self.release(it, &mut measurement.events));
+        let releases = || (1..=self.scenario.releases).try_for_each(|number| self.release(number, &mut measurement.events));
         let (result, requests) = site.visit_during(releases);
         measurement.requests = requests;
         result
@@ -107,7 +107,7 @@ impl Stack<'_> {
         };
         events.push((result, begun.elapsed().as_secs_f64()));
 
-        let end = Duration::from_secs(self.trial.observed_seconds).max(begun.elapsed() + AFTER_RESULT);
+        let end = Duration::from_secs(self.scenario.observed_seconds).max(begun.elapsed() + AFTER_RESULT);
         let mut later = BTreeSet::new();
         while begun.elapsed() < end {
             if result == Event::Deployed && self.is_skep() {
@@ -125,7 +125,7 @@ impl Stack<'_> {
         let file = self.file.path().to_string_lossy();
         let deploy = ["stack", "deploy", "--resolve-image=never", "--compose-file", &file, &self.name];
         let mut command = self.contestant.client("n1", WAIT_TIMEOUT);
-        match if version == 0 { Change::Deploy } else { self.trial.change } {
+        match if version == 0 { Change::Deploy } else { self.scenario.change } {
             Change::Deploy => command.args(deploy),
             Change::DeployWithLateRollback => command.args(deploy).args(["--on-late-failure", "rollback"]),
             Change::Restart if self.is_skep() => command.args(["service", "update", "--force", &self.service]),
@@ -154,7 +154,7 @@ impl Stack<'_> {
     fn is_undone(&self, version: usize) -> Result<bool> {
         let service = self.inspect()?;
         let variables = service["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"].as_array().context("no variables")?;
-        Ok(self.trial.change != Change::Restart && !variables.contains(&json!(format!("VERSION={version}"))))
+        Ok(self.scenario.change != Change::Restart && !variables.contains(&json!(format!("VERSION={version}"))))
     }
 
     /// The result of the first update of Docker's service.
@@ -174,14 +174,14 @@ impl Stack<'_> {
     fn late_events(&self, version: usize) -> Result<Vec<Event>> {
         let conditions = findings(&self.contestant.lab, "n1")?;
         let objects = [&self.name, &self.service];
-        let is_shown = conditions.iter().any(|it| it.kind == "revision-failed" && objects.contains(&&it.object));
+        let is_shown = conditions.iter().any(|finding| finding.kind == "revision-failed" && objects.contains(&&finding.object));
         let events = [(is_shown, Event::ConditionShown), (self.is_undone(version)?, Event::RolledBackLater)];
         Ok(events.into_iter().filter_map(|(has_happened, event)| has_happened.then_some(event)).collect())
     }
 
     /// Version 0 is the first deployment.
     fn compose_file(&self, version: usize) -> Value {
-        let Trial { application, replicas, first_mode, mode, .. } = *self.trial;
+        let Scenario { application, replicas, first_mode, mode, .. } = *self.scenario;
         let (name, mode) = (&self.name, if version == 0 { first_mode } else { mode });
         let mut file = json!({"version": "3.8"});
         let mut web = json!({

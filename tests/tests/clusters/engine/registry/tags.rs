@@ -104,11 +104,11 @@ fn services_follow_their_tag_skip_a_bad_image_and_obey_the_registry() -> Result<
             Ok(())
         })
     };
-    let more_looks = || {
-        let looks = || Ok::<_, anyhow::Error>(registry.log()?.matches("\"HEAD /v2/web/manifests/1 ").count());
-        let before = looks()?;
+    let more_polls = || {
+        let polls = || Ok::<_, anyhow::Error>(registry.log()?.matches("\"HEAD /v2/web/manifests/1 ").count());
+        let before = polls()?;
         eventually("the leader asks the registry", || {
-            ensure!(looks()? >= before + 3);
+            ensure!(polls()? >= before + 3);
             Ok(())
         })
     };
@@ -134,16 +134,16 @@ fn services_follow_their_tag_skip_a_bad_image_and_obey_the_registry() -> Result<
     status_says("service solo was rolled back")?;
     // Neither the leader nor a deployment of the file tries the image again, or shortens the delay.
     skep(&deploy)?;
-    more_looks()?;
+    more_polls()?;
     have(&[&first, &second, &bad, &second])?;
     ensure!(history("shop_slow")? == [first]);
 
-    // Under its other address, the registry counts as another one. Its looks show that time passes.
+    // Under its other address, the registry counts as another one. Its polls show that time passes.
     skep(&format!("service create -d --name other --replicas 0 --label skep.image.follow=1s {direct}"))?;
     limiter.is_closed.store(true, Ordering::SeqCst);
     status_says("answers 429")?;
     lab.restart_daemon("n1")?;
-    more_looks()?;
+    more_polls()?;
     ensure!(limiter.refused.load(Ordering::SeqCst) == 1, "a request has followed the 429");
     drop(registry);
     cluster.down()

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use skep_common::labels::HttpProbe;
 use skep_lifecycle::{
-    AfterRun, Answer, Command, Container, Desired, Exit, Facts, Flaw, HealthStatus, Lifecycle, Readiness, Request,
+    AfterRun, Answer, Command, Container, Desired, Exit, Facts, FailedCheck, HealthStatus, Lifecycle, Readiness, Request,
     Sandbox,
 };
 use skep_proto::time::unix_ns;
@@ -36,7 +36,7 @@ const LATE_PROBES: ExponentialBuilder = ExponentialBuilder::new()
     .without_max_times();
 /// The shortest interval between HTTP probes, which cause work and lines in logs.
 const HTTP_PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// The time for an answer grows with the age of the task, so that a slow page is no flaw for long.
+/// The time for an answer grows with the age of the task, so that a slow page does not fail the check for long.
 const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
@@ -156,7 +156,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
             (Command::BeginRun, _) => steps.begin_run(entry, lifecycle.restarts_of_next_run())?,
             (Command::EnsureImage, Some(task)) => {
                 steps.ensure_image(entry, task).await?;
-                // The predecessor of a held task may stop before that one starts.
+                // The predecessor of a prepared task may stop before that one starts.
                 if lifecycle.goal.desired == Desired::Ready {
                     lifecycle.facts.former_answers = steps.ask_siblings(task).await;
                 }
@@ -328,9 +328,9 @@ impl<S: Steps + TaskSteps> Executor<S> {
             let mut pause = pauses.next().unwrap_or_default();
             let required = if is_overdue() { RequiredPorts::Any } else { RequiredPorts::All };
             let readiness = match (self.port_readiness(container, required).await, self.http_probe(container)) {
-                (Readiness::Flawed(_), _) => {
+                (Readiness::Failing(_), _) => {
                     let other = self.steps.other_listener(&self.entry, container, facts.process.pid).await;
-                    Readiness::Flawed(Flaw::ClosedPorts(other))
+                    Readiness::Failing(FailedCheck::ClosedPorts(other))
                 }
                 (Readiness::Ready, Some(probe)) => {
                     let limit = age().clamp(ANSWER_TIMEOUT_MIN, ANSWER_TIMEOUT_MAX);
@@ -374,7 +374,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
                 Readiness::Ready
             }
             _ if required == RequiredPorts::All => Readiness::Pending,
-            _ => Readiness::Flawed(Flaw::ClosedPorts(None)),
+            _ => Readiness::Failing(FailedCheck::ClosedPorts(None)),
         }
     }
 
@@ -384,7 +384,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
         let serves = task.desired == Desired::Running && facts.container == Container::Running;
         if was_probed && serves && !self.steps.is_ready(&self.entry, task, RequiredPorts::Any).await {
             tracing::warn!("none of the changed published ports accepts connections");
-            facts.readiness = Readiness::Flawed(Flaw::ClosedPorts(None));
+            facts.readiness = Readiness::Failing(FailedCheck::ClosedPorts(None));
         }
     }
 
