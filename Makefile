@@ -20,7 +20,7 @@ NODES    ?= 1000
 TASKS    ?= $(NODES)00
 WAITING  ?= 0
 
-# The commit that programs for users show. An archive of the sources has it in a file.
+# The commit that binaries for users show. An archive of the sources has it in a file.
 # `make build` sets none, so that it shares all compiled crates with the tests and with plain cargo.
 COMMIT = $(shell grep -v Format deploy/release/commit || git describe --always --dirty=+ --abbrev=12 --exclude='*' 2>/dev/null)
 dist release: export SKEP_COMMIT = $(COMMIT)
@@ -49,7 +49,7 @@ setup-long: setup-test ## install missing dependencies of the long tests
 build: setup-build ## build quickly: target/skep, and the demo image target/whoami.tar
 	@$(SCRIPT)/build.sh dev
 
-dist: setup-build ## build the optimised program; takes several times as long
+dist: setup-build ## build the optimised binary; takes several times as long
 	@$(SCRIPT)/build.sh release
 
 release: setup-build ## make packages and archives in target/dist; PROFILE=dev tries it
@@ -64,7 +64,7 @@ announce-test:
 	@echo "make test installs missing packages (Docker, QEMU, Chromium and others), downloads programs into $(OUT)/,"
 	@echo "and compiles and runs all but the long tests. After make demo, that takes about 25 minutes on two cores."
 
-demo: announce-demo build ## demonstrate a cluster of three nodes on this machine; KEEP=1 leaves one with its page (root)
+demo: announce-demo build ## demonstrate a cluster of three nodes on this machine; KEEP=1 leaves one with its dashboard (root)
 	@$(SETUP) packages btrfs-progs
 	./target/skep lab demo $(if $(KEEP),--keep)
 
@@ -80,7 +80,7 @@ test-full: setup-long ## run `make test`, then `make test-long` (root)
 untested: ## after `make test`: fail if it left out more than .ci/untested.txt lists
 	"$(CARGO)" xtask untested "$(OUT)/untested.txt"
 
-compile-tests: setup-build ## compile all tests, and the program and image for cluster tests
+compile-tests: setup-build ## compile all tests, and the binary and image for cluster tests
 	"$(CARGO)" test --workspace --locked --tests --no-run --quiet
 	@$(SCRIPT)/build.sh test-image
 
@@ -89,7 +89,7 @@ sim: setup-build ## simulate whole clusters: SEEDS=1000, or SEED=123 or a script
 
 sim-raft: setup-build ## simulate the managers' Raft under faults: SEEDS=100, or SEED=123 repeats one
 	SKEP_SIM_SEED="$(SEED)" SKEP_SIM_SEEDS="$(or $(SEEDS),100)" \
-		"$(CARGO)" test --profile simulation --locked -p skep-manager --lib -- --nocapture raft::sim::
+		"$(CARGO)" test --profile simulation --locked -p skep-raft --lib -- --nocapture sim::
 
 sim-scale: setup-test dist ## measure three managers with NODES=1000 simulated nodes and TASKS=100000; WAITING adds tasks without a node (root)
 	"$(CARGO)" build --locked --release -p skep-scale
@@ -122,7 +122,7 @@ test-install: setup-test ## install Skep and follow the guide to production in v
 	tests/install/run.sh "$(OUT)/dist" "$(abspath $(OUT))/test-debian" production \
 		"$(abspath $(TESTED))/follow" "$(abspath $(OUT))/test-clients"
 
-test-arm64: ## run the ARM64 program of `make release` in an emulator
+test-arm64: ## run the ARM64 binary of `make release` in an emulator
 	@$(SETUP) packages cpio kmod qemu-system-arm
 	tests/arm64/run.sh "$(OUT)"/dist/skep-*-linux-aarch64.tar.gz "$(OUT)/test-arm64"
 
@@ -138,9 +138,9 @@ test-programs: setup-test compile-tests ## run Ansible, testcontainers, buildx a
 	@$(SETUP) programs
 	$(CLUSTER_TESTS) tools:: -- --include-ignored --nocapture
 
-test-windows: setup-build $(if $(PROGRAMS),,build) ## test the client for Windows with Wine and a lab; PROGRAMS: a directory with skep and whoami.tar (root)
+test-windows: setup-build $(if $(BINARIES),,build) ## test the client for Windows with Wine and a lab; BINARIES: a directory with skep and whoami.tar (root)
 	@$(SETUP) windows
-	@CARGO="$(CARGO)" tests/windows/run.sh "$(or $(PROGRAMS),target)"
+	@CARGO="$(CARGO)" tests/windows/run.sh "$(or $(BINARIES),target)"
 
 check-macos: setup-build ## check that the client for macOS compiles, without linking it
 	@$(SETUP) macos
@@ -159,19 +159,19 @@ advisories: setup-build ## check all dependencies for known vulnerabilities
 verify: licences ## licences, format, tidy, clippy, documentation
 	"$(CARGO)" xtask verify
 
-book: setup-build ## build the book of docs/ in target/book
+docs: setup-build ## build the documentation of docs/ in target/site
 	@$(SETUP) run mdbook build docs
 
 screenshot: build ## record the terminal session of the README (root)
 	@$(SETUP) packages busybox-static python3-pyte
 	scripts/screenshot.py target/skep docs/images/session.svg
 
-page-screenshots: setup-test build ## photograph each screen of the web page, for the README and in target/screenshots (root)
+dashboard-screenshots: setup-test build ## photograph each screen of the dashboard, for the README and in target/screenshots (root)
 	@$(SETUP) packages fonts-inter
-	scripts/page-screenshots.sh
+	scripts/dashboard-screenshots.sh
 
-# The router is measured as a program of its own, so PART=router needs no optimised `skep`. PART=releases counts
-# failed requests, for which the program of the tests is enough.
+# The router is measured as a binary of its own, so PART=router needs no optimised `skep`. PART=releases counts
+# failed requests, for which the binary of the tests is enough.
 OPTIMISED_PARTS := $(filter-out releases,$(or $(PART),all))
 bench: setup-test $(if $(filter-out router%,$(OPTIMISED_PARTS)),dist) $(if $(filter-out router%,$(or $(PART),all)),compile-tests) $(if $(PART),,bench-scale) ## measure beside the peers, for docs/benchmarks.md; PART selects sections (root)
 	@$(SCRIPT)/setup.sh bench
@@ -180,17 +180,17 @@ bench: setup-test $(if $(filter-out router%,$(OPTIMISED_PARTS)),dist) $(if $(fil
 	unshare --mount "$(TESTED)/peer-bench" $(PART)
 	@rmdir /run/skep-lab /var/lib/skep-lab 2>/dev/null || true
 
-bench-guard: setup-build ## fail if planner, state, diff or DNS need 10 % more instructions, or an event grows with the cluster; ACCEPT=1 stores the new figures
+bench-guard: setup-build ## fail if planner, state, diff or DNS need 10 % more instructions, or an event grows with the cluster; ACCEPT=1 stores the new results
 	@$(SETUP) packages valgrind
 	"$(CARGO)" run --locked --release -p skep-scale --bin bench-guard $(if $(ACCEPT),accept)
 
-# The first result makes the checkout dirty. COMMIT is passed on, because a new value would rebuild the program.
+# The first result makes the checkout dirty. COMMIT is passed on, because a new value would rebuild the binary.
 bench-scale: ## all runs of sim-scale that docs/benchmarks.md shows (root)
 	for nodes in 100 1000 10000; do $(MAKE) sim-scale COMMIT=$(COMMIT) NODES=$$nodes TASKS=$${nodes}00 WAITING=0 || exit; done
 	$(MAKE) sim-scale COMMIT=$(COMMIT) NODES=100 TASKS=10000 WAITING=300000
 	SKEP_TESTED=target "$(TESTED)/../release/sim-scale" compare --output docs/benchmarks/agents.json
 
-install: ## install the built program with unit, settings and manuals: PREFIX, DESTDIR
+install: ## install the built binary with unit, settings and manuals: PREFIX, DESTDIR
 	@scripts/files.sh install
 
 uninstall: ## remove the installed files; data and settings stay

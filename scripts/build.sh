@@ -1,12 +1,12 @@
 #!/bin/sh
-# Builds the program and the demo image.
+# Builds the binary and the demo image.
 #
 #   build.sh dev | release   target/skep and target/whoami.tar, with that profile of Cargo.toml
-#   build.sh test-image      whoami.tar for cluster tests, from programs that are compiled already
+#   build.sh test-image      whoami.tar for cluster tests, from binaries that are compiled already
 # shellcheck source=scripts/common.sh
 . "$(dirname "$0")/common.sh"
 
-# $1: the directory of the compiled programs, $2: the archive.
+# $1: the directory of the compiled binaries, $2: the archive.
 pack_image() {
     "$1/skep-image-pack" "$1/whoami" whoami:latest "$2" 80/tcp >/dev/null
 }
@@ -15,7 +15,7 @@ pack_image() {
 build() {
     "$cargo" build --profile "$1" --locked -p skep -p skep-whoami -p skep-image
     mkdir -p target
-    # Renamed into place: a running program can't be written to.
+    # Renamed into place: a running binary can't be written to.
     install -s -m 755 "$2/skep" target/skep.new
     mv -f target/skep.new target/skep
     if ldd target/skep 2>/dev/null | grep -q '=>'; then fail "target/skep is not static"; fi

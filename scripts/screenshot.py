@@ -1,7 +1,7 @@
 #!/usr/bin/python3
 """Records the terminal session of the README in a lab, and writes the last screen as an SVG. Needs root.
 
-    screenshot.py PROGRAM FILE
+    screenshot.py BINARY FILE
 
 The commands run in a pseudo terminal, and the terminal emulator pyte interprets their output.
 """
@@ -33,8 +33,8 @@ COLOURS = {
 class Session:
     """A lab with three nodes, and the screen of its user."""
 
-    def __init__(self, program, directory):
-        self.program = program
+    def __init__(self, binary, directory):
+        self.binary = binary
         self.directory = directory
         self.environment = {
             "PATH": os.environ["PATH"], "HOME": directory, "TERM": "xterm", "LANG": "C.UTF-8",
@@ -45,7 +45,7 @@ class Session:
 
     def lab(self, *arguments):
         """Runs `skep lab` without showing it, and returns its output."""
-        command = [self.program, "lab", *arguments]
+        command = [self.binary, "lab", *arguments]
         return subprocess.check_output(command, cwd=self.directory, env=self.environment, text=True)
 
     def wait_for(self, line, expected):
@@ -65,7 +65,7 @@ class Session:
         self.terminal.feed(f"\x1b[34m{prompt}$\x1b[0m \x1b[1m{line}\x1b[0m\r\n".encode())
         ours, theirs = pty.openpty()
         termios.tcsetwinsize(theirs, (MAX_LINES, COLUMNS))
-        command = [self.program, "lab", "exec", machine, "--", "sh", "-c", line]
+        command = [self.binary, "lab", "exec", machine, "--", "sh", "-c", line]
         streams = {"stdin": theirs, "stdout": theirs, "stderr": theirs}
         with subprocess.Popen(command, cwd=self.directory, env=self.environment, **streams) as process:
             os.close(theirs)
@@ -95,7 +95,7 @@ def record(session):
     session.run("outside", "curl http://192.168.77.2:8080/")
     session.comment("n3 loses power.")
     session.lab("kill", "n3")
-    session.wait_for("skep status || true", "3 tasks run.*n3 is down")
+    session.wait_for("skep status || true", "3 running tasks.*n3 is down")
     session.run("n1", "skep status", exit_code=1)
     session.run("n1", "skep service ps myip_web")
 
@@ -122,9 +122,9 @@ def svg(screen):
     yield "</svg>\n"
 
 
-def main(program, file):
+def main(binary, file):
     with tempfile.TemporaryDirectory() as directory:
-        session = Session(Path(program).resolve(), directory)
+        session = Session(Path(binary).resolve(), directory)
         try:
             record(session)
         finally:

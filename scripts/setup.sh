@@ -2,7 +2,7 @@
 # Installs what the targets of the Makefile need on Debian or Ubuntu, if it is missing. Packages need root; everything else is
 # unpacked below the build directory.
 #
-#   setup.sh build              a C compiler, two C libraries, the libraries of the web page, and Rust; RUSTUP=no leaves Rust to you
+#   setup.sh build              a C compiler, two C libraries, the libraries of the dashboard, and Rust; RUSTUP=no leaves Rust to you
 #   setup.sh test               packages, nextest, target/test-kernel and target/test-clients
 #   setup.sh long               what only `make test-long` needs
 #   setup.sh install            what the virtual machines of `make test-install` need, and the servers around them
@@ -26,7 +26,7 @@ setup_build() {
     packages ca-certificates curl gcc libc6-dev libseccomp-dev libzstd-dev make pkg-config
     has npm || packages npm
     if [ ! web/node_modules/.package-lock.json -nt web/package-lock.json ]; then
-        echo "installing the libraries of the web page"
+        echo "installing the libraries of the dashboard"
         (cd web && npm ci --include=dev --loglevel=error)
     fi
     if ! has "$cargo"; then
@@ -50,7 +50,7 @@ setup_test() {
     has dockerd || set -- "$@" docker.io
     set -- "$@" btrfs-progs xfsprogs
     has pip3 || set -- "$@" python3-pip
-    # Ubuntu has Chromium only as a snap; without one, the tests of the web page say UNTESTED.
+    # Ubuntu has Chromium only as a snap; without one, the tests of the dashboard say UNTESTED.
     has chromium || ! grep -q '^ID=debian' /etc/os-release || set -- "$@" chromium
     [ "$arch" != x86_64 ] || has qemu-system-x86_64 || set -- "$@" qemu-system-x86
     packages "$@"

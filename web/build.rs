@@ -1,4 +1,4 @@
-//! Says what to run if the libraries that the page embeds are not installed.
+//! Says what to run if the libraries that the dashboard embeds are not installed.
 
 use std::path::Path;
 
@@ -8,6 +8,6 @@ const INSTALLED: &str = "node_modules/.package-lock.json";
 fn main() {
     println!("cargo::rerun-if-changed={INSTALLED}");
     if !Path::new(INSTALLED).exists() {
-        println!("cargo::error=the libraries of the web page are missing; run `make setup-build`, or `npm ci` in web");
+        println!("cargo::error=the libraries of the dashboard are missing; run `make setup-build`, or `npm ci` in web");
     }
 }

@@ -134,7 +134,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Notify(commands::notify::Command),
     /// Show the cluster in a browser
-    Ui(commands::page::Args),
+    Ui(commands::dashboard::Args),
     /// Manage tokens for colleagues and pipelines
     #[command(subcommand)]
     Token(commands::access::token::Command),
@@ -195,7 +195,7 @@ pub(crate) enum Command {
     #[cfg(target_os = "linux")]
     #[command(subcommand)]
     Lab(commands::lab::Args),
-    /// Replace the program of all nodes, one after the other
+    /// Replace the binary of all nodes, one after the other
     Upgrade(commands::upgrade::Args),
     /// Write the completion script for a shell
     Completion {

@@ -1,5 +1,5 @@
 //! `skep`: the command line. It sends requests to a node's Engine API and prints the responses; `skep daemon` runs a
-//! node. On macOS and Windows, the program is only a client.
+//! node. On macOS and Windows, the binary is only a client.
 #![forbid(unsafe_code)]
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "doc comments are the help texts")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "output belongs to the command line")]
@@ -66,7 +66,7 @@ fn run_helper() -> Option<ExitCode> {
     if let [_, verb, directory] = &std::env::args_os().collect::<Vec<_>>()[..]
         && let Some(role) = skep_resolver::Role::ALL.into_iter().find(|role| verb == role.command())
     {
-        // A daemon asks with `--help` whether another version of the program has this process.
+        // A daemon asks with `--help` whether another version of Skep has this process.
         if directory == "--help" {
             return Some(ExitCode::SUCCESS);
         }
@@ -118,7 +118,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Command::Shim => Ok(ExitCode::FAILURE),
         #[cfg(target_os = "linux")]
         Command::Tunnel { directory } => skep_tunnel::run(&directory).map(|()| ExitCode::SUCCESS),
-        // It needs no node, so a current context that this program can't use is no error.
+        // It needs no node, so a current context that this binary can't use is no error.
         Command::Swarm(commands::swarm::Command::Init(ref args)) if let Some(server) = &args.server => {
             ensure!(!cli.node.is_given(), "the command names its server: remove --host and --context");
             runtime()?.block_on(commands::swarm::init_server(server, args)).map(|()| ExitCode::SUCCESS)
@@ -144,7 +144,7 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Node(command) => commands::node::run(client, command).await?,
         Command::Service(command) => return commands::service::run(client, *command).await,
         Command::Status(args) => return commands::status::run(client, args).await,
-        Command::Ui(args) => commands::page::run(client, args).await?,
+        Command::Ui(args) => commands::dashboard::run(client, args).await?,
         Command::Route(command) => commands::route::run(client, command).await?,
         Command::Stack(command) => commands::stack::run(client, command).await?,
         #[cfg(target_os = "linux")]

@@ -1,4 +1,4 @@
-//! Tests of the `skep` program with an in-memory node: command lines, output and exit codes. The commands for networks
+//! Tests of the `skep` binary with an in-memory node: command lines, output and exit codes. The commands for networks
 //! and images need a container engine, and are tested in `tests/tests/clusters/engine/api.rs`.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]

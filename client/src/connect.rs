@@ -266,7 +266,7 @@ impl NodeAddress {
 /// Standard input of a child process. A shutdown closes it.
 struct ChildInput {
     pipe: Option<ChildStdin>,
-    /// Kills the process on Windows. A thread reads its output there, and the program can't end before that thread.
+    /// Kills the process on Windows. A thread reads its output there, and the process can't end before that thread.
     _process: Option<AbortOnDropHandle<io::Result<ExitStatus>>>,
 }
 
@@ -308,7 +308,7 @@ impl SshAddress {
         if uri.scheme_str() != Some("ssh") {
             return Err(AddressError::Scheme(text.to_owned()));
         }
-        let authority = uri.authority().filter(|it| !it.host().is_empty()).ok_or(AddressError::NoHost)?;
+        let authority = uri.authority().filter(|authority| !authority.host().is_empty()).ok_or(AddressError::NoHost)?;
         let (user, place) = authority.as_str().rsplit_once('@').unwrap_or(("", authority.as_str()));
         if user.contains(':') {
             return Err(AddressError::Password);

@@ -24,7 +24,7 @@ pub enum Error {
     /// The node has reported an error within a stream, after a successful status.
     #[error("{0}")]
     Stream(String),
-    /// The node's program does not have one of Skep's own routes yet.
+    /// The node's binary does not have one of Skep's own routes yet.
     #[error("{}", too_old(.0))]
     TooOld(&'static str),
     /// The user has selected no node, and this system can't be one.

@@ -24,7 +24,7 @@ pub mod lines;
 pub mod networks;
 pub mod nodes;
 pub mod notifications;
-pub mod program;
+pub mod binary;
 pub mod revisions;
 pub mod routes;
 pub mod secrets;
@@ -120,9 +120,9 @@ impl Client {
         nodes::Nodes(self)
     }
 
-    /// The calls for the program. A manager passes them on to `node`, if one is given.
-    pub fn program<'a>(&'a self, node: Option<&'a str>) -> program::Program<'a> {
-        program::Program { client: self, node }
+    /// The calls for the binary. A manager passes them on to `node`, if one is given.
+    pub fn binary<'a>(&'a self, node: Option<&'a str>) -> binary::Binary<'a> {
+        binary::Binary { client: self, node }
     }
 
     /// The calls for secrets.

@@ -80,7 +80,7 @@ pub trait NodeExt {
     fn problem(&self) -> Option<NodeProblem>;
     /// The address from which the node connects to managers.
     fn address(&self) -> &str;
-    /// The version of the node's program.
+    /// The version of the node's binary.
     fn engine_version(&self) -> &str;
     /// The root certificate that the node trusts, and the issuer of its own certificate.
     fn tls(&self) -> Option<&TlsInfo>;

@@ -1,4 +1,4 @@
-//! What a revision of a service or stack changes, as the command line and the page show it: the image first.
+//! What a revision of a service or stack changes, as the command line and the dashboard show it: the image first.
 
 use std::collections::BTreeMap;
 
@@ -41,13 +41,13 @@ pub struct ChangedValues {
 impl ServiceHistories {
     /// Reads the histories of those of the stack's `services` that its revisions have updated.
     pub async fn read(client: &Client, stack: &StackDetails, services: &[Service]) -> Result<Self> {
-        let updates = stack.revisions.iter().flat_map(|it| &it.changes).filter(|change| updates_service(change));
+        let updates = stack.revisions.iter().flat_map(|revision| &revision.changes).filter(|change| updates_service(change));
         let updated: Vec<&str> = updates.map(|change| change.name.as_str()).collect();
         let read = |service: &Service| {
             let (id, name) = (service.id.clone(), service.spec.name().to_owned());
             async move { Ok((name, client.services().history(&id).await.or_none()?.unwrap_or_default())) }
         };
-        let requests: Vec<_> = services.iter().filter(|it| updated.contains(&it.spec.name())).map(read).collect();
+        let requests: Vec<_> = services.iter().filter(|service| updated.contains(&service.spec.name())).map(read).collect();
         stream::iter(requests).buffer_unordered(PARALLEL_REQUESTS).try_collect().await.map(Self)
     }
 
@@ -135,8 +135,8 @@ fn compare(before: Option<&ServiceSpec>, after: Option<&ServiceSpec>, image_ids:
 /// The configs and secrets of a spec: the name of their list, their own name, and their id.
 fn files(spec: Option<&ServiceSpec>) -> Vec<(&'static str, &str, Option<&str>)> {
     let Some(container) = spec.and_then(|spec| spec.container()) else { return Vec::new() };
-    let configs = container.configs.iter().flatten().map(|it| ("Configs", &it.config_name, &it.config_id));
-    let secrets = container.secrets.iter().flatten().map(|it| ("Secrets", &it.secret_name, &it.secret_id));
+    let configs = container.configs.iter().flatten().map(|config| ("Configs", &config.config_name, &config.config_id));
+    let secrets = container.secrets.iter().flatten().map(|secret| ("Secrets", &secret.secret_name, &secret.secret_id));
     configs.chain(secrets).map(|(list, name, id)| (list, name.as_deref().unwrap_or_default(), id.as_deref())).collect()
 }
 
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     fn lines(found: &[Difference]) -> Vec<String> {
-        found.iter().map(|it| format!("{}: {it}", it.path.trim_start_matches("TaskTemplate.ContainerSpec."))).collect()
+        found.iter().map(|difference| format!("{}: {difference}", difference.path.trim_start_matches("TaskTemplate.ContainerSpec."))).collect()
     }
 
     #[test]

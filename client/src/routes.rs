@@ -1,6 +1,6 @@
 //! The host names of services.
 
-use skep_model::routes::{HttpRoute, LocalCa, PageRequest, PageService, RouteSettings};
+use skep_model::routes::{HttpRoute, LocalCa, DashboardRequest, DashboardService, RouteSettings};
 
 use crate::{Client, Result, escape};
 
@@ -32,10 +32,10 @@ impl Routes<'_> {
         self.0.post("/routes/settings").body(change).done().await.map_err(|error| error.or_without_route(FEATURE))
     }
 
-    /// Serves the web page under a host name. The page answers when its service has converged.
-    pub async fn publish_page(self, host: &str) -> Result<PageService> {
-        let answer = self.0.post("/page").body(&PageRequest { host: host.to_owned() }).json().await;
-        answer.map_err(|error| error.or_without_route("serve the web page"))
+    /// Serves the dashboard under a host name. The dashboard answers when its service has converged.
+    pub async fn publish_dashboard(self, host: &str) -> Result<DashboardService> {
+        let answer = self.0.post("/page").body(&DashboardRequest { host: host.to_owned() }).json().await;
+        answer.map_err(|error| error.or_without_route("serve the dashboard"))
     }
 
     /// Starts an order for the certificate of a host name.

@@ -168,7 +168,7 @@ impl System<'_> {
         self.0.get("/usage").params(&query).json().await
     }
 
-    /// Reads what nodes and services have used over time; on a manager, the figures of all nodes.
+    /// Reads what nodes and services have used over time; on a manager, the metrics of all nodes.
     pub async fn history(self, query: &HistoryQuery) -> Result<History> {
         self.0.get("/history").params(query).json().await.map_err(|error| error.or_without_route("keep a history"))
     }

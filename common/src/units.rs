@@ -1,4 +1,4 @@
-//! Parses durations, sizes and sets of processors in flags, labels and options, and formats ages.
+//! Parses durations, sizes and sets of CPUs in flags, labels and options, and formats ages.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

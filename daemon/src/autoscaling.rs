@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_api::{Api, History, HistoryQuery, Series};
-use skep_plan::autoscaling::{HISTORY, PERIOD, PeriodFigures, ServiceLoad};
 use skep_proto::time::UnixTime;
+use skep_domain::autoscaling::{HISTORY, PERIOD, PeriodMetrics, ServiceLoad};
 
 use crate::node::Node;
 
-/// The time after the end of a period by which nodes have stored its figures.
+/// The time after the end of a period by which nodes have stored its metrics.
 const MEASURING_TIME: Duration = Duration::from_secs(2);
 
 /// Runs until it is dropped. `api` has to forward requests to other nodes.
@@ -26,12 +26,12 @@ pub(crate) async fn run(node: Arc<Node>, api: Api) {
         let (range, points) = (HISTORY.as_secs() as u32, (HISTORY.as_secs() / PERIOD.as_secs()) as u32);
         match api.history(&HistoryQuery { range, points, service, ..HistoryQuery::default() }).await {
             Ok(history) => manager.autoscale(&periods(&history, points)).await,
-            Err(error) => tracing::warn!(%error, "autoscaling has no figures, and changes nothing"),
+            Err(error) => tracing::warn!(%error, "autoscaling has no metrics, and changes nothing"),
         }
     }
 }
 
-fn periods(history: &History, points: u32) -> Vec<PeriodFigures> {
+fn periods(history: &History, points: u32) -> Vec<PeriodMetrics> {
     let period = |point: u32| {
         let at = |series: &Series| series.0.get(point as usize).copied().flatten().map(f64::from);
         let nodes = history.nodes.iter().filter(|node| at(&node.cpu).is_some());
@@ -40,7 +40,7 @@ fn periods(history: &History, points: u32) -> Vec<PeriodFigures> {
                 ServiceLoad { tasks: at(&service.tasks)?, cpu: at(&service.cpu)?, requests: at(&service.requests)? };
             Some((service.name.clone(), load))
         });
-        PeriodFigures {
+        PeriodMetrics {
             start: UnixTime::EPOCH + Duration::from_secs(history.start) + PERIOD * point,
             nodes: nodes.map(|node| node.id.clone().into()).collect(),
             services: services.collect(),

@@ -10,7 +10,7 @@ pub mod backup;
 pub mod config;
 mod data_dir;
 pub mod doctor;
-mod facilities;
+mod backends;
 mod followed_tags;
 pub mod halt;
 mod host;
@@ -25,7 +25,7 @@ mod new_cluster;
 mod node;
 mod node_ports;
 mod pem;
-mod program;
+mod binary;
 mod servers;
 
 use std::path::PathBuf;
@@ -39,16 +39,16 @@ use tokio_util::task::TaskTracker;
 
 pub use config::{Config, LogFormat, Options};
 pub use import::review as review_import;
-pub use program::{RESTART_STATUS, version};
+pub use binary::{RESTART_STATUS, version};
 pub use skep_doctor::{Finding, Severity};
 
-use facilities::{ClusterFacility, InfoFacility, LogsFacility};
+use backends::{ClusterBackend, InfoBackend, LogsBackend};
 use host::docker_paths::DockerPaths;
 use node::Node;
-use program::ProgramFile;
-use skep_api::{Api, ClientOrigin, EventHub, Figures, Gate, Images, Swarm, UsageHistory, routes};
+use binary::BinaryFile;
+use skep_api::{Api, ClientOrigin, EventHub, MetricsState, Gate, Images, Swarm, UsageHistory, routes};
 
-/// Version of this program.
+/// Version of this binary.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// How long to wait for the lock on the data directory. The kernel releases the lock of a killed daemon only after it
@@ -67,12 +67,12 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(18);
 pub enum Ended {
     /// A signal has stopped it.
     Stopped,
-    /// Its program was replaced, and the service manager has to start the new one.
+    /// Its binary was replaced, and the service manager has to start the new one.
     Replaced,
 }
 
 /// Runs the daemon until SIGTERM or SIGINT. A second signal forces the stop. SIGHUP reloads the settings file and
-/// applies the log level. When the program was replaced, this process continues with the new one, except under a
+/// applies the log level. When the binary was replaced, this process continues with the new one, except under a
 /// service manager.
 pub fn run(options: Options) -> Result<Ended> {
     skep_runtime::Allocator::adapt();
@@ -90,7 +90,7 @@ pub fn run(options: Options) -> Result<Ended> {
         None => Ok(Ended::Stopped),
         // systemd passes the sockets that it has kept to a new process only.
         Some(_) if is_service() => Ok(Ended::Replaced),
-        Some(program) => Err(program::start_again(&program)),
+        Some(binary) => Err(binary::start_again(&binary)),
     }
 }
 
@@ -99,7 +99,7 @@ fn is_service() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// Returns the path of the program with which the daemon has to start again, if its program was replaced.
+/// Returns the path of the binary with which the daemon has to start again, if its binary was replaced.
 async fn serve(config: Config, options: Options, level: logging::Level) -> Result<Option<PathBuf>> {
     let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mut hup = signal(SignalKind::hangup())?;
@@ -109,20 +109,20 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     servers.spawn_blocking(move || doctor::log(&checked));
     let (running, events) = (config.clone(), EventHub::new());
     let (engine_server, managers) = servers::engine::queue();
-    let node = Node::open(config, Arc::new(facilities::EventsFacility(Arc::clone(&events))), engine_server)?;
+    let node = Node::open(config, Arc::new(backends::EventsBackend(Arc::clone(&events))), engine_server)?;
     let reload = Reload { options, running, level, node: Arc::clone(&node), events: Arc::clone(&events) };
     // Recover before the API is served: otherwise, running containers would be listed as created.
     node.engine().containers().recover().await;
     let backups = node.open_backups()?;
-    let program = Arc::new(ProgramFile::new(Arc::clone(&node)).context("the path of the skep program can't be read")?);
+    let binary = Arc::new(BinaryFile::new(Arc::clone(&node)).context("the path of the skep binary can't be read")?);
     let engine = node.engine();
-    let (info, cluster) = (Arc::new(InfoFacility(Arc::clone(&node))), Arc::new(ClusterFacility(Arc::clone(&node))));
+    let (info, cluster) = (Arc::new(InfoBackend(Arc::clone(&node))), Arc::new(ClusterBackend(Arc::clone(&node))));
     let swarm = Swarm::new(Arc::clone(&info) as _, Arc::clone(&cluster) as _, stop.clone());
     let images =
         Images::new(engine.clone(), Arc::clone(node.registries()), Arc::clone(&cluster) as _, Arc::clone(&events));
     let usage = UsageHistory::default();
     let gate = Gate::new(&swarm, Arc::clone(&cluster) as _);
-    let figures = Figures { meter: node.meter(), node: Arc::clone(&info) as _, manager: Arc::clone(&cluster) as _ };
+    let metrics = MetricsState { meter: node.meter(), node: Arc::clone(&info) as _, manager: Arc::clone(&cluster) as _ };
     let engine_routes = routes::engine(&swarm, &images, &backups, usage.clone());
     let coordinator = Arc::new(backup::coordinator::Coordinator {
         node: Arc::clone(&node),
@@ -130,11 +130,11 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         api: Api::new(engine_routes.clone(), stop.clone()).forwarding(engine.clone(), Arc::clone(&cluster) as _, false),
     });
     let routes = routes::node(info)
-        .merge(routes::figures(figures.clone()))
+        .merge(routes::metrics(metrics.clone()))
         .merge(routes::access(&swarm, &gate))
         .merge(routes::events(Arc::clone(&events), stop.clone()))
-        .merge(routes::program(Arc::clone(&program) as _))
-        .merge(routes::swarm(&swarm, Arc::new(LogsFacility(Arc::clone(&node))), Arc::new(images.clone())))
+        .merge(routes::binary(Arc::clone(&binary) as _))
+        .merge(routes::swarm(&swarm, Arc::new(LogsBackend(Arc::clone(&node))), Arc::new(images.clone())))
         .merge(routes::recovery(&swarm, Arc::clone(&coordinator) as _))
         .merge(engine_routes);
     let local_api = Api::new(routes, stop.clone());
@@ -165,7 +165,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     if let Some(address) = node.config().api.metrics {
         let listener = tokio::net::TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("metrics-addr {address} can't be opened"))?;
-        let server = when_loaded(loaded.clone(), skep_api::serve_metrics(figures.clone(), listener));
+        let server = when_loaded(loaded.clone(), skep_api::serve_metrics(metrics.clone(), listener));
         servers.spawn(stop.clone().run_until_cancelled_owned(server));
     }
     servers.spawn(stop.clone().run_until_cancelled_owned(autoscaling::run(Arc::clone(&node), api.clone())));
@@ -175,7 +175,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         ClientOrigin::Task(task)
     }));
     servers.spawn(stop.clone().run_until_cancelled_owned(gate.clone().run()));
-    let history = figures.meter.record(move |containers| usage.observe(containers));
+    let history = metrics.meter.record(move |containers| usage.observe(containers));
     servers.spawn(stop.clone().run_until_cancelled_owned(history));
     servers.spawn(skep_api::follow_cluster(swarm, events));
     servers.spawn(stop.clone().run_until_cancelled_owned(followed_tags::run(Arc::clone(&node), images.clone())));
@@ -203,7 +203,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         let _ = sd_notify::notify(false, &[sd_notify::NotifyState::Ready]);
         replaced = tokio::select! {
             () = wait_for_stop_signal(&mut term, &mut int, &mut hup, &reload) => None,
-            path = program.wait_for_replacement() => Some(path.to_owned()),
+            path = binary.wait_for_replacement() => Some(path.to_owned()),
         };
     }
     let _ = sd_notify::notify(false, &[sd_notify::NotifyState::Stopping]);
@@ -226,7 +226,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         () = tokio::time::sleep(SHUTDOWN_TIMEOUT) => tracing::warn!("the stop took too long, so it was forced"),
         () = is_signalled => {
             tracing::warn!("a second signal forced the stop");
-            // The daemon must end now, and not start again with a new program.
+            // The daemon must end now, and not start again with a new binary.
             replaced = None;
         }
     }
@@ -267,7 +267,7 @@ impl Reload {
             Ok(config) => {
                 tracing::info!(log_level = config.log.level, "settings reloaded; the log level is applied");
                 let (id, hostname) = self.node.names();
-                self.events.publish(facilities::reloaded(id, hostname));
+                self.events.publish(backends::reloaded(id, hostname));
                 let changed = self.running.changes_that_need_restart(&config);
                 if !changed.is_empty() {
                     tracing::warn!(settings = changed.join(", "), "restart the daemon to apply these changed settings");

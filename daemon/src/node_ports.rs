@@ -41,7 +41,7 @@ pub(crate) async fn warnings(member: &Member, remote: Option<String>) -> Vec<Str
     let (addresses, worker) = (member.membership().addresses, member.worker());
     // The first assignment has the swarm's data path port.
     let mut assignments = worker.assignments_changed();
-    let _ = timeout(DEADLINE, assignments.wait_for(|it| it.node().is_some())).await.is_ok();
+    let _ = timeout(DEADLINE, assignments.wait_for(|assigned| assigned.node().is_some())).await.is_ok();
     let port = worker.assignments().node().and_then(|node| u16::try_from(node.data_path_port).ok());
     let data_path = port.filter(|port| *port != 0).unwrap_or(VXLAN_PORT);
 
@@ -53,14 +53,14 @@ pub(crate) async fn warnings(member: &Member, remote: Option<String>) -> Vec<Str
     let wanted = NodePorts { family: Family::of(own), ..of(addresses.listen.port(), data_path, peer) };
     let closed = tokio::task::spawn_blocking(move || closed_ports(&wanted)).await;
     let closed = closed.into_iter().flatten().flatten();
-    let mut warnings: Vec<String> = closed.map(|it| format!("on this node, {}. {}", it.message, it.advice)).collect();
+    let mut warnings: Vec<String> = closed.map(|obstacle| format!("on this node, {}. {}", obstacle.message, obstacle.advice)).collect();
     // The last condition excludes a manager that is down: the node may have joined through another one.
     if let Some((remote, peer)) = remote.zip(peer)
         && is_closed(&SocketAddr::new(peer, skep_worker::images::PORT).to_string()).await
         && !is_closed(&remote).await
     {
         let (port, advice) = (skep_worker::images::PORT, advice_for_manager(&remote, data_path, Some(own)));
-        warnings.push(format!("the manager at {peer} does not answer on {port}/tcp: {advice}"));
+        warnings.push(format!("the manager at {peer} is unreachable on {port}/tcp: {advice}"));
     }
     warnings
 }

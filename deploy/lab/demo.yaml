@@ -1,4 +1,4 @@
-# The application of `make demo KEEP=1`, and of the tests of the web page. All services run the small image `whoami`.
+# The application of `make demo KEEP=1`, and of the tests of the dashboard. All services run the small image `whoami`.
 services:
   web:
     image: whoami
@@ -28,7 +28,7 @@ services:
     image: whoami
     command: client http://db/ --interval 2s
     depends_on: [db]
-  visitors:
+  clients:
     image: whoami
     command: client http://shop.test/ --interval 300ms
     depends_on: [web]

@@ -9,7 +9,7 @@ umask 022
 releases=${SKEP_RELEASES:-}
 
 prefix=/usr/local
-program=$prefix/bin/skep
+binary=$prefix/bin/skep
 unit=$prefix/lib/systemd/system/skep.service
 settings=/etc/skep/skep.toml
 # The settings file as this version brings it. A file that differs from it was changed by somebody.
@@ -33,8 +33,8 @@ the environment variable SKEP_RELEASES names the address.
   --docker     also make the command docker, a link to skep (default: ask, if there is none)
   --no-docker  don't make it
   --force      install although \`skep doctor\` finds that this machine can't be a node
-  --unpack     only write the program to FILE; \`skep node add\` checks and installs it itself
-  --remove     end all containers and remove the program; images, volumes and settings stay
+  --unpack     only write the binary to FILE; \`skep node add\` checks and installs it itself
+  --remove     end all containers and remove the binary; images, volumes and settings stay
   --purge      remove them as well
 END
 }
@@ -88,7 +88,7 @@ get_release() {
     arch=$(uname -m)
     case $arch in
         x86_64 | aarch64) ;;
-        *) fail "there is no program for $arch: only for x86_64 and aarch64" ;;
+        *) fail "there is no binary for $arch: only for x86_64 and aarch64" ;;
     esac
     [ -n "$from" ] || fail "where is the release? Give its address, its directory or its archive; --help explains it"
     name=
@@ -108,7 +108,7 @@ get_release() {
         fail "$name has another checksum than SHA256SUMS says: it is damaged, or not from this release"
     tar -xzf "$files/$name" -C "$files"
     new=$files/${name%.tar.gz}
-    "$new/bin/skep" --version >/dev/null || fail "the program in $name does not run here; if $files is mounted with noexec, set TMPDIR"
+    "$new/bin/skep" --version >/dev/null || fail "the binary in $name does not run here; if $files is mounted with noexec, set TMPDIR"
     version=$("$new/bin/skep" --version | cut -d ' ' -f 2)
 }
 
@@ -117,7 +117,7 @@ list_files() {
     ( cd "$new" && find bin lib share -type f )
 }
 
-# Prints the problems that the new program finds. Fails if the machine can't be a node.
+# Prints the problems that the new binary finds. Fails if the machine can't be a node.
 check_machine() {
     if found=$("$new/bin/skep" doctor); then possible=yes; else possible=no; fi
     say "$found" | awk '/^[^ ]/ { is_problem = /^(warning|error)/ } is_problem'
@@ -139,14 +139,14 @@ copy_files() {
             fail "$prefix can't be written to, or is full; ${old:+Skep $old stays installed; }nothing was changed"
         fi
     done < "$files/list"
-    # Renamed into place: a running program can't be written to.
+    # Renamed into place: a running binary can't be written to.
     while IFS= read -r file; do mv -f "$prefix/$file.new" "$prefix/$file"; done < "$files/list"
 }
 
 install_release() {
     [ ! -e /usr/bin/skep ] || fail "Skep is installed as a package here: install the new package instead"
     old=
-    [ ! -x "$program" ] || old=$("$program" --version | cut -d ' ' -f 2)
+    [ ! -x "$binary" ] || old=$("$binary" --version | cut -d ' ' -f 2)
     check_machine
     if [ -n "$old" ]; then
         say "This replaces Skep $old with $version. Containers continue to run while the daemon restarts."
@@ -156,7 +156,7 @@ install_release() {
     confirm "Continue?" || fail "nothing was changed"
 
     # Kept until the new daemon runs.
-    [ -z "$old" ] || cp -p "$program" "$files/old"
+    [ -z "$old" ] || cp -p "$binary" "$files/old"
     copy_files
     mkdir -p /etc/skep
     if [ ! -e "$settings" ] || { [ -e "$original" ] && cmp -s "$settings" "$original"; }; then
@@ -173,7 +173,7 @@ install_release() {
 
 start_daemon() {
     if ! has_systemd; then
-        say "There is no systemd here: start the daemon yourself ($program daemon)"
+        say "There is no systemd here: start the daemon yourself ($binary daemon)"
         return
     fi
     systemctl daemon-reload
@@ -187,7 +187,7 @@ start_daemon() {
     if systemctl restart skep.service; then return; fi
     journalctl --unit skep.service --lines 10 --output cat >&2 || true
     [ -n "$old" ] || fail "the daemon did not start; the lines above say why"
-    mv -f "$files/old" "$program"
+    mv -f "$files/old" "$binary"
     systemctl reset-failed skep.service || true
     systemctl restart skep.service || true
     fail "the new daemon did not start, so Skep $old is in place again; the lines above say why"
@@ -203,7 +203,7 @@ offer_docker() {
 
 remove() {
     [ ! -e /usr/bin/skep ] || fail "Skep is installed as a package here: remove that, with apt or dnf"
-    [ -x "$program" ] || [ -e "$data" ] || { say "Skep is not installed."; exit 0; }
+    [ -x "$binary" ] || [ -e "$data" ] || { say "Skep is not installed."; exit 0; }
     if [ "$action" = purge ]; then
         say "This ends all containers and removes Skep with its images, VOLUMES and settings ($data, /etc/skep)."
     else
@@ -211,15 +211,15 @@ remove() {
     fi
     confirm "Continue?" || fail "nothing was changed"
     if has_systemd && [ -e "$unit" ]; then systemctl --quiet disable --now skep.service || true; fi
-    if [ -x "$program" ]; then
-        "$program" halt || fail "some containers or networks could not be removed, so the program stays; try again"
+    if [ -x "$binary" ]; then
+        "$binary" halt || fail "some containers or networks could not be removed, so the binary stays; try again"
     fi
     if [ "$(readlink "$prefix/bin/docker" 2>/dev/null)" = skep ]; then rm -f "$prefix/bin/docker"; fi
     if [ -e "$prefix/share/doc/skep/files" ]; then
         while IFS= read -r file; do rm -f "$prefix/$file"; done < "$prefix/share/doc/skep/files"
     fi
     # `skep node add` installs the first two only, and `skep upgrade` adds the others.
-    rm -f "$program" "$unit" "$program.previous" "$program.new"
+    rm -f "$binary" "$unit" "$binary.previous" "$binary.new"
     rm -rf "$prefix/share/doc/skep"
     if has_systemd; then systemctl daemon-reload; fi
     if [ "$action" = purge ]; then rm -rf "$data" /etc/skep /run/skep; fi

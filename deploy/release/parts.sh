@@ -1,14 +1,14 @@
 #!/bin/sh
-# Writes the bill of materials of the program (sbom.cdx.json) and the licences of its libraries (THIRD-PARTY.txt).
+# Writes the bill of materials of the binary (sbom.cdx.json) and the licences of its libraries (THIRD-PARTY.txt).
 #
 #   parts.sh TARGET DIRECTORY
 #
-# cargo-cyclonedx and cargo-about know the crates. This script adds the C libraries, those of the web page, and the NOTICE files that Apache-2.0 requires.
+# cargo-cyclonedx and cargo-about know the crates. This script adds the C libraries, those of the dashboard, and the NOTICE files that Apache-2.0 requires.
 set -eu
 target=$1 parts=$(realpath "$2")
 cd "$(dirname "$0")/../.."
 
-# The Debian packages of the C libraries that are linked into the program, with their licences.
+# The Debian packages of the C libraries that are linked into the binary, with their licences.
 c_libraries() {
     case $target in *-linux-*) ;; *) return 0 ;; esac
     echo 'libc6-dev LGPL-2.1-or-later'
@@ -17,7 +17,7 @@ c_libraries() {
 }
 
 # Name, version and licence of each npm package that is embedded.
-page_libraries() {
+dashboard_libraries() {
     jq --raw-output '.packages | to_entries[] | select(.key != "" and (.value.dev | not))
         | "\(.key | ltrimstr("node_modules/")) \(.value.version) \(.value.license)"' web/package-lock.json
 }
@@ -42,7 +42,7 @@ bill_of_materials() {
             "pkg:deb/debian/\($name)@\($version | @uri)" as $purl
             | {type: "library", "bom-ref": $purl, $name, $version, $purl, licenses: [{expression: $licence}]}'
     done > "$parts/libraries.json"
-    page_libraries | while read -r name version licence; do
+    dashboard_libraries | while read -r name version licence; do
         jq --null-input --arg name "$name" --arg version "$version" --arg licence "$licence" '
             "pkg:npm/\($name | sub("@"; "%40"))@\($version)" as $purl
             | {type: "library", "bom-ref": $purl, $name, $version, $purl, licenses: [{expression: $licence}]}'
@@ -55,13 +55,13 @@ bill_of_materials() {
 licences() {
     scripts/setup.sh run cargo-about generate --locked --fail --manifest-path "$PWD/cli/Cargo.toml" --target "$target" \
         --config deploy/release/about.toml --format json --output-file "$parts/licences.json"
-    echo "The program skep contains the following libraries."
+    echo "The skep binary contains the following libraries."
     c_libraries | while read -r name licence; do
         version=$(version_of "$name")
         heading "$name $version: $licence"
         cat "/usr/share/doc/$name/copyright"
     done
-    page_libraries | while read -r name version licence; do
+    dashboard_libraries | while read -r name version licence; do
         heading "$name $version: $licence"
         cat "web/node_modules/$name/LICENSE"
     done

@@ -1,12 +1,12 @@
 #!/bin/sh
-# Makes a release in target/dist: for each architecture a static program in an archive, a Debian package and an RPM, then the
+# Makes a release in target/dist: for each architecture a static binary in an archive, a Debian package and an RPM, then the
 # installation script, the bill of materials and SHA256SUMS. `make release` calls it, after it has installed what is needed.
 #
 #   PROFILE   profile of Cargo.toml; `dev` is quicker, to try this script
 #   ARCHS     architectures, as `uname -m` names them
 #   FORMATS   which of archive, deb and rpm
-#   RELEASES  address where the files of this release will be; written into install.sh and the program
-#   PROGRAM   a program for this machine that is built already
+#   RELEASES  address where the files of this release will be; written into install.sh and the binary
+#   BINARY    a binary for this machine that is built already
 #   CLIENTS   a directory with clients that were built on their own systems: TARGET/skep or TARGET/skep.exe
 #   PARTS     `no` leaves out the bill of materials and the licences, whose tools take minutes to compile; only for tests
 #   DIST      another directory for the result
@@ -28,7 +28,7 @@ version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 # The same input gives the same files: all times are that of the commit.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}
 export SOURCE_DATE_EPOCH
-# From there, the program lets a machine of another architecture fetch its own.
+# From there, the binary lets a machine of another architecture fetch its own.
 export SKEP_RELEASE_ADDRESS="${RELEASES:-}"
 umask 022
 
@@ -57,14 +57,14 @@ fetch_libraries() {
     deploy/release/fetch.sh "$(debian_arch "$1")" "$work/libraries-$1" libseccomp-dev libzstd-dev
 }
 
-# Builds the program for an architecture, and prints its path.
+# Builds the binary for an architecture, and prints its path.
 build() {
     arch=$1
     target=$arch-unknown-linux-gnu
     set -- build --locked --profile "$profile" --package skep --target "$target"
     directory=$out
     if [ "$profile" = release ]; then
-        # Otherwise, messages of the program would show directories of the machine that built it.
+        # Otherwise, messages of the binary would show directories of the machine that built it.
         home=${CARGO_HOME:-$HOME/.cargo}
         set -- "$@" --config "target.$target.rustflags=['--remap-path-prefix=$PWD=skep','--remap-path-prefix=$home=cargo']"
     fi
@@ -83,21 +83,21 @@ build() {
     fi
     case $profile in dev) built=debug ;; *) built=$profile ;; esac
     built=$directory/$target/$built/skep
-    if [ "$arch" = "$host" ] && [ -n "${PROGRAM:-}" ]; then
-        built=$PROGRAM
+    if [ "$arch" = "$host" ] && [ -n "${BINARY:-}" ]; then
+        built=$BINARY
     else
         "$cargo" "$@" --target-dir "$directory" >&2
     fi
-    program=$work/skep-$arch
+    binary=$work/skep-$arch
     prefix=$([ "$arch" = "$host" ] || echo "$arch-linux-gnu-")
-    "${prefix}strip" -o "$program" "$built"
-    if readelf --program-headers "$program" | grep -q INTERP; then fail "the program for $arch is not static"; fi
-    echo "$program"
+    "${prefix}strip" -o "$binary" "$built"
+    if readelf --program-headers "$binary" | grep -q INTERP; then fail "the binary for $arch is not static"; fi
+    echo "$binary"
 }
 
-# Puts all files of an installation below a directory. $1: program, $2: prefix, $3: the directory.
+# Puts all files of an installation below a directory. $1: binary, $2: prefix, $3: the directory.
 install_tree() {
-    make --silent install PROGRAM="$1" GENERATOR="$generator" PREFIX="$2" DESTDIR="$3" \
+    make --silent install BINARY="$1" GENERATOR="$generator" PREFIX="$2" DESTDIR="$3" \
         ZSHDIR="${4:-$2/share/zsh/site-functions}" >&2
     install -d "$3$2/share/doc/skep"
     install -m 644 LICENSE CHANGELOG.md README.md "$3$2/share/doc/skep"
@@ -114,7 +114,7 @@ compress_archive() {
 pack_archive() {
     name=skep-$version-linux-$1
     root=$work/archive-$1
-    install_tree "$program" /usr/local "$root"
+    install_tree "$binary" /usr/local "$root"
     mkdir "$root/$name"
     mv "$root/usr/local/"* "$root/etc" "$root/$name"
     compress_archive
@@ -122,7 +122,7 @@ pack_archive() {
 
 pack_deb() {
     root=$work/deb-$1
-    install_tree "$program" /usr "$root" /usr/share/zsh/vendor-completions
+    install_tree "$binary" /usr "$root" /usr/share/zsh/vendor-completions
     gzip -n -9 "$root"/usr/share/man/man1/*.1 "$root/usr/share/doc/skep/CHANGELOG.md"
     [ -z "$parts" ] || mv "$root/usr/share/doc/skep/THIRD-PARTY.txt" "$root/usr/share/doc/skep/copyright"
     install -d "$root/DEBIAN"
@@ -135,9 +135,9 @@ pack_deb() {
 
 pack_rpm() {
     root=$work/rpm-$1
-    install_tree "$program" /usr "$root"
+    install_tree "$binary" /usr "$root"
     gzip -n -9 "$root"/usr/share/man/man1/*.1
-    # The program is complete: nothing in it is to be stripped, compiled or searched for dependencies.
+    # The binary is complete: nothing in it is to be stripped, compiled or searched for dependencies.
     rpmbuild -bb --quiet --target "$1-linux" --buildroot "$work/rpm-build-$1" \
         --define "_topdir $work/rpm" --define "_rpmdir $dist" --define "_rpmfilename %{NAME}-%{VERSION}-%{RELEASE}.%{ARCH}.rpm" \
         --define "skep_version $version" --define "skep_root $root" --define "_buildhost release" \
@@ -145,7 +145,7 @@ pack_rpm() {
         --define "_binary_payload $rpm_payload" --define "_build_id_links none" deploy/release/skep.spec
 }
 
-# $1: the target of Rust, $2: the system and the architecture in the name of the archive, $3: the name of the program.
+# $1: the target of Rust, $2: the system and the architecture in the name of the archive, $3: the name of the binary.
 pack_client() {
     name=skep-$version-$2
     root=$work/archive-$2
@@ -167,16 +167,16 @@ fi
 
 [ -z "$(git status --porcelain)" ] || say "note: this checkout has changes that are not committed"
 rm -rf "$dist" && mkdir -p "$dist" "$work"
-# Manual pages and completions are made by a program that runs here.
+# Manual pages and completions are made by a binary that runs here.
 say "building for $host"
 generator=$(build "$host")
 test -x "$generator"
 for arch in $archs; do
-    program=$generator
+    binary=$generator
     if [ "$arch" != "$host" ]; then
         say "building for $arch"
         # In a process of its own: it sets variables for the compiler.
-        program=$(build "$arch")
+        binary=$(build "$arch")
     fi
     say "packing for $arch"
     rm -rf "$work"/parts-* "$work"/archive-* "$work"/deb-* "$work"/rpm*

@@ -5,13 +5,13 @@ Release:        1
 Summary:        Swarm-mode cluster orchestrator with the Docker Engine API
 License:        Apache-2.0
 AutoReqProv:    no
-# The program is complete: nothing is stripped or searched.
+# The binary is complete: nothing is stripped or searched.
 %global debug_package %{nil}
 %global __os_install_post %{nil}
 
 %description
 Skep joins machines into a swarm, runs services on them, and accepts their
-traffic on every node. It is one static program and needs only a Linux kernel.
+traffic on every node. It is one static binary and needs only a Linux kernel.
 The docker command and its SDKs work with it.
 
 %install
@@ -39,7 +39,7 @@ fi
 %preun
 if [ "$1" -eq 0 ]; then
     if [ -d /run/systemd/system ]; then systemctl disable --now skep.service || :; fi
-    # Without the program, nothing could control the containers and networks any more.
+    # Without the binary, nothing could control the containers and networks any more.
     skep halt || :
     # Files of `skep upgrade`.
     rm -f /usr/bin/skep.previous /usr/bin/skep.new

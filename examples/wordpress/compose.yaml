@@ -19,7 +19,7 @@ services:
       labels:
         skep.http: ${COMPOSE_PROJECT_NAME}.${DOMAIN}
         skep.http.max-body: 64m
-        skep.allow-from: ${VISITORS}
+        skep.allow-from: ${ALLOW_FROM}
 
   db:
     # The exact version, so that the database restarts only when you change this line.

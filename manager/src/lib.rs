@@ -1,4 +1,4 @@
-//! The manager of a cluster: consensus, the cluster's API, sessions with workers, the certificate authority, and the
+//! The manager of a cluster: the replicated state, its API, sessions with workers, the certificate authority, and the
 //! loops that the leader runs.
 //!
 //! Decisions are pure functions in `skep-state` and `skep-plan`. This crate calls them and does the input and output.
@@ -6,7 +6,7 @@
 //!
 //! # Walk: a change in a large cluster
 //!
-//! 1. Commands that arrive during a commit share the next one (`manager/src/raft/group_commit.rs`). Each manager
+//! 1. Commands that arrive during a commit share the next one (`manager/raft/src/group_commit.rs`). Each manager
 //!    applies them together to one copy of its state (`manager/state/src/batch.rs`).
 //! 2. Each step of the planner compares the state with that of the last round (`manager/state/src/since.rs`), and reads
 //!    only the slots and nodes that have changed. A task that waits is parked until one of its triggers occurs
@@ -19,14 +19,14 @@
 //!
 //! # Walk: a notification, and a step of autoscaling
 //!
-//! 1. Every five seconds, the leader derives the conditions as for `skep status`. `manager/plan/src/notifications/`
+//! 1. Every five seconds, the leader derives the conditions as for `skep status`. `manager/health/src/notifications/`
 //!    reduces them to causes, and compares these with what each target knows. One command stores that knowledge and the
 //!    new messages.
 //! 2. `manager/src/notifications/` sends the oldest message of each target, and stores the result. Without a quorum,
 //!    one manager does the same in its memory (`manager/src/notifications/outage.rs`).
 //! 3. Every ten seconds, the leader's daemon reads the history of all nodes (`daemon/src/autoscaling.rs`), and
-//!    `manager/plan/src/autoscaling.rs` changes the number of replicas in a service's specification. Requests keep that
-//!    number (`manager/plan/src/validate/scaling.rs`).
+//!    `manager/domain/src/autoscaling.rs` changes the number of replicas in a service's specification. Requests keep that
+//!    number (`manager/admission/src/validate/scaling.rs`).
 #![forbid(unsafe_code)]
 
 pub mod backup;
@@ -34,6 +34,7 @@ pub mod ca;
 mod certificates;
 pub mod clocks;
 pub mod control;
+pub mod dialer;
 pub mod dispatch;
 mod force_new_cluster;
 mod images;
@@ -44,7 +45,6 @@ mod notifications;
 pub mod outdated;
 pub mod peer;
 pub mod peers;
-pub mod raft;
 mod raft_auth;
 pub mod side_runtime;
 pub mod store;
@@ -71,14 +71,17 @@ use tokio_util::task::TaskTracker;
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor as _, Routes};
 
+pub use skep_raft as raft;
+
 use control::{Control, MAX_MESSAGE_BYTES};
+use dialer::Dialer;
 use dispatch::{Dispatcher, DispatcherService, heartbeat, relay};
 use leader::channel::LeaderChannel;
 use nodes::liveness::Liveness;
 use nodes::reports::ReportHandler;
 use peer::{CallerCheck, Callers};
 use peers::PeersService;
-use raft::{Dialer, Raft};
+use raft::Raft;
 use store::Store;
 
 /// The number of clients that can read logs through one manager at a time. Each needs some hundred KiB of memory.
@@ -145,7 +148,7 @@ pub enum Error {
 }
 
 /// The dialer for Raft calls to other managers.
-fn raft_dialer(config: &Config, store: &Arc<Store>, dialer: &Arc<dyn Dialer>) -> Arc<dyn Dialer> {
+fn raft_dialer(config: &Config, store: &Arc<Store>, dialer: &Arc<dyn Dialer>) -> Arc<dyn raft::Dialer> {
     Arc::new(raft_auth::ProvingDialer {
         dialer: Arc::clone(dialer),
         store: Arc::clone(store),
@@ -466,7 +469,7 @@ impl Manager {
         &self.control.clocks
     }
 
-    /// Why this manager has stopped, if its program is too old for the cluster. Starting it again does not help.
+    /// Why this manager has stopped, if its binary is too old for the cluster. Starting it again does not help.
     pub fn outdated(&self) -> Option<String> {
         outdated::reason(&self.store.view().state)
     }
@@ -526,7 +529,7 @@ impl Manager {
             control: self.control().clone(),
         };
         let dispatcher =
-            DispatcherServer::new(dispatcher).max_decoding_message_size(skep_plan::untrusted::MAX_MESSAGE_BYTES);
+            DispatcherServer::new(dispatcher).max_decoding_message_size(skep_admission::untrusted::MAX_MESSAGE_BYTES);
         let peers = PeersServer::new(peers).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let members = raft_auth::MemberAuthorizer::new(Arc::clone(&self.store), Arc::clone(&self.control.dialer));
         let raft = self.raft.service(Arc::new(members));

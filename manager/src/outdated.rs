@@ -1,7 +1,9 @@
-//! Stops a manager whose program is older than the replicated state: it would lose the fields that it does not know.
+//! Stops a manager whose binary is older than the replicated state: it would lose the fields that it does not know.
 //!
 //! The entry that raises the cluster's wire version comes before all entries with newer fields. A manager that reads it
 //! applies no further entry and writes no snapshot. It can't lead either, because a leader first applies its whole log.
+//!
+//! A state that is too old stops a manager in the same way, because its entries would be applied with other rules.
 
 use skep_plan::cluster::wire_version;
 use skep_proto::formats;
@@ -10,29 +12,31 @@ use skep_state::State;
 /// A state has a wire version before [`formats::OLDEST_WIRE`].
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the state of the swarm has wire version {found}, and this program needs at least {oldest}: first run all \
-     managers of that swarm with a version of Skep that has wire version {oldest}"
+    "the state of the swarm has wire version {found} and was not changed: this version of Skep needs at least {}. \
+     Upgrade all nodes to Skep of commit {}, back up the swarm with it, and restore that backup with this version",
+    formats::OLDEST_WIRE,
+    formats::OLDEST_COMMIT
 )]
 pub struct OldState {
     found: u32,
-    oldest: u32,
 }
 
-/// Refuses the version of a cluster that is too old. Earlier entries of a log may have any version.
+/// Refuses the version of a cluster that is too old.
 pub(crate) fn check_oldest(found: u32) -> Result<(), OldState> {
-    let oldest = formats::OLDEST_WIRE;
-    if found < oldest { Err(OldState { found, oldest }) } else { Ok(()) }
+    if found < formats::OLDEST_WIRE { Err(OldState { found }) } else { Ok(()) }
 }
 
-/// Refuses a state of which this program would lose a part.
+/// Refuses a state that is too new or too old.
 pub(crate) fn check(state: &State) -> std::io::Result<()> {
     reason(state).map_or(Ok(()), |reason| Err(std::io::Error::other(reason)))
 }
 
-/// Why this program can't be a manager with this state. `None`: it can.
+/// Why this binary can't be a manager with this state. `None`: it can.
 pub(crate) fn reason(state: &State) -> Option<String> {
     let cluster = state.cluster().map_or(0, |cluster| cluster.wire_version);
-    wire_version::refusal(cluster, formats::WIRE)
+    // A state without a cluster has no version.
+    let too_old = check_oldest(cluster).err().filter(|_| cluster != 0);
+    too_old.map(|error| error.to_string()).or_else(|| wire_version::refusal(cluster, formats::WIRE))
 }
 
 #[cfg(test)]
@@ -59,6 +63,20 @@ mod tests {
         store.apply_batch(&[(1, &before), (2, &newer), (3, &after)]).unwrap_err();
         let view = store.view();
         assert_eq!((view.index, view.state.node_count(), reason(&view.state).is_some()), (1, 1, true));
+    }
+
+    #[test]
+    fn a_state_that_is_too_old_is_refused_in_the_log_and_in_a_snapshot() {
+        let wire_version = formats::OLDEST_WIRE - 1;
+        let actions = vec![Action::put(Cluster { id: "c".into(), wire_version, ..Cluster::default() })];
+        let store = Store::default();
+        let refused = store.apply(1, &Command { actions, ..Command::default() }.encode_to_vec()).unwrap_err();
+        assert!(refused.to_string().contains(formats::OLDEST_COMMIT), "{refused}");
+
+        let mut snapshot = Vec::new();
+        store.snapshot()(&mut snapshot).unwrap();
+        let refused = Store::default().restore(&mut snapshot.as_slice()).unwrap_err();
+        assert!(refused.to_string().contains(formats::OLDEST_COMMIT), "{refused}");
     }
 
     #[tokio::test]

@@ -39,7 +39,7 @@ const RESYNC_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// notifications. So a program that changes the network permanently doesn't keep the loop busy.
 const NOTIFICATION_DEBOUNCE: Duration = Duration::from_millis(50);
 const NOTIFICATION_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Deadline for a request to the loop. A round takes less than a second, but processors may be busy.
+/// Deadline for a request to the loop. A round takes less than a second, but CPUs may be busy.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The same for counters. The other metrics must not wait long for them.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);

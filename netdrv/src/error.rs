@@ -92,6 +92,6 @@ pub enum Error {
     #[error("a helper thread of the network driver ended unexpectedly")]
     Lost(#[from] tokio::task::JoinError),
     /// The driver was stopped, or doesn't answer before the deadline.
-    #[error("the network driver does not answer; it was stopped or is stuck")]
+    #[error("the network driver is not responding; it was stopped or is stuck")]
     Stopped,
 }

@@ -56,7 +56,7 @@ pub const HOST_NETWORK: &str = "4077f8cc7eaf4d6ff01945412cb92c82218ea823c17090d9
 /// Size limit in bytes for the facts of a node: they have to fit into a report, and into an entry of the managers' log.
 pub const MAX_FACTS_BYTES: usize = 1 << 20;
 
-/// One whole processor in the fields `nano_cpus`.
+/// One whole CPU in the fields `nano_cpus`.
 pub const ONE_CPU: i64 = 1_000_000_000;
 
 /// Generated messages and services of package `skep.v1`.

@@ -27,9 +27,9 @@ pub enum PathUse {
     /// It is a device.
     #[display("device")]
     Device,
-    /// It stands for the last processor of the container's `cpuset`.
-    #[display("processor")]
-    Processor,
+    /// It stands for the last CPU of the container's `cpuset`.
+    #[display("CPU")]
+    Cpu,
 }
 
 impl ContainerSpec {
@@ -42,13 +42,13 @@ impl ContainerSpec {
         };
         let sources = self.mounts.iter().filter(is_required).map(|mount| (PathUse::BindSource, mount.source.clone()));
         let settings = ContainerSettings::parse(&self.labels).ok();
-        let (devices, cpuset) = settings.map(|it| (it.devices, it.cpuset_cpus)).unwrap_or_default();
+        let (devices, cpuset) = settings.map(|settings| (settings.devices, settings.cpuset_cpus)).unwrap_or_default();
         // The others are names of CDI devices.
         let devices = devices.into_iter().flatten().filter(|device| device.source.starts_with('/'));
         let last = cpuset.and_then(|CpuSet(text)| units::cpu_set(&text)?.iter().map(|range| *range.end()).max());
         sources
             .chain(devices.map(|device| (PathUse::Device, device.source)))
-            .chain(last.map(|number| (PathUse::Processor, format!("/sys/devices/system/cpu/cpu{number}"))))
+            .chain(last.map(|number| (PathUse::Cpu, format!("/sys/devices/system/cpu/cpu{number}"))))
             .map(|(used_as, path)| RequiredPath { used_as, path })
             .collect()
     }
@@ -93,7 +93,7 @@ mod tests {
             ..ContainerSpec::default()
         };
         let paths: Vec<String> = spec.required_paths().iter().map(ToString::to_string).collect();
-        assert_eq!(paths, ["bind source path /c", "device /dev/fuse", "processor /sys/devices/system/cpu/cpu5"]);
+        assert_eq!(paths, ["bind source path /c", "device /dev/fuse", "CPU /sys/devices/system/cpu/cpu5"]);
         assert_eq!(spec.required_permissions(), [Permission::Devices]);
     }
 }

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Boots an emulated ARM64 machine with Debian's kernel, and runs guest.sh in it with the program of a release.
+# Boots an emulated ARM64 machine with Debian's kernel, and runs guest.sh in it with the binary of a release.
 # `make test-arm64` calls it. $1: the release's archive for ARM64. $2: a directory for downloads and the machine's files.
 set -eu
 archive=$(realpath "$1")

@@ -12,7 +12,7 @@ fail() {
 run() {
     printf '\n# %s\n' "$*"
     begun=$(date +%s)
-    # The path of the program changes with the kind of installation.
+    # The path of the binary changes with the kind of installation.
     hash -r
     "$@" 2>&1 || fail "exit status $? of $*"
     echo "($(($(date +%s) - begun)) s)"

@@ -8,7 +8,7 @@
 #   run.sh DIST WORK production FOLLOW CLIENTS    follows docs/guides/production.md on a server and a laptop
 #
 # DIST: the directory with the release. WORK: a directory for the Debian. WHOAMI: the archive of that image.
-# FOLLOW: the program of tests/src/bin/follow.rs. CLIENTS: target/test-clients. All but DIST and WHOAMI are absolute paths.
+# FOLLOW: the binary of tests/src/bin/follow.rs. CLIENTS: target/test-clients. All but DIST and WHOAMI are absolute paths.
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 dist=$1 work=$2 test=$3
@@ -51,7 +51,7 @@ case $test in
     production) machines="1 2" ;;
 esac
 
-# With one emulated processor, the replicas of Django need longer to start than a deployment waits.
+# With one emulated CPU, the replicas of Django need longer to start than a deployment waits.
 emulator="qemu-system-x86_64 -nodefaults -display none -m 2048 -smp 2"
 # Some hosts have /dev/kvm and can't run a kernel with it. A kernel that runs panics here, because it has no disk.
 accelerator=tcg

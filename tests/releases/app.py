@@ -24,7 +24,7 @@ def status(method, path):
     if MODE == "errors":
         return "500 Internal Server Error"
     if MODE == "memory":
-        # Without the pause, new workers would use all processors.
+        # Without the pause, new workers would use all CPUs.
         time.sleep(0.5)
         _ = b"x" * 2**28
     if MODE == "slow-503" and time.time() < int(os.environ["STARTED"]) + 60:

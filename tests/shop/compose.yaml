@@ -5,7 +5,7 @@ x-policy: &policy
   rollback_config: *update
   restart_policy: {delay: 200ms}
 
-# Only the first success matters here, and each probe costs processor time.
+# Only the first success matters here, and each probe costs CPU time.
 x-check: &check {interval: 30s, start_period: 60s, start_interval: 200ms}
 
 services:

@@ -1,6 +1,6 @@
-//! Gives the running daemon of a node another wall clock, without a change of the program or of the machine's clock.
+//! Gives the running daemon of a node another wall clock, without a change of the binary or of the machine's clock.
 //!
-//! Time namespaces do not cover the wall clock, and a static program loads no library. But the C library calls
+//! Time namespaces do not cover the wall clock, and a static binary loads no library. But the C library calls
 //! `clock_gettime` in the vDSO through a pointer. This module writes a function that adds an offset into the unused end
 //! of the daemon's vDSO, and points to that. The daemon keeps the offset until it ends. Other processes of the node
 //! keep the real time.
@@ -54,8 +54,8 @@ fn patch(pid: i32, seconds: i64) -> Result<()> {
         memory.read_exact_at(&mut bytes, range.start)?;
         Ok(bytes)
     };
-    let (maps, program) = (fs::read_to_string(format!("/proc/{pid}/maps"))?, format!("/proc/{pid}/exe"));
-    let program = fs::read_link(program)?.display().to_string();
+    let (maps, binary) = (fs::read_to_string(format!("/proc/{pid}/maps"))?, format!("/proc/{pid}/exe"));
+    let binary = fs::read_link(binary)?.display().to_string();
     let vdso = maps.lines().find(|line| line.ends_with("[vdso]")).and_then(range).context("there is no vDSO")?;
     let code = function(seconds);
     let place = vdso.end - u64::try_from(code.len())?..vdso.end;
@@ -63,9 +63,9 @@ fn patch(pid: i32, seconds: i64) -> Result<()> {
     ensure!(before.iter().all(|byte| *byte == 0) || before[..8] == code[..8], "the vDSO has no unused end");
     memory.write_all_at(&code, place.start)?;
     let original = vdso.start + symbol(&read(&vdso)?, "__vdso_clock_gettime")?;
-    // The pointer is in the program's data that the loader has relocated, which is the last two mappings of its file.
+    // The pointer is in the binary's data that the loader has relocated, which is the last two mappings of its file.
     let mut found = false;
-    for data in maps.lines().rev().filter(|line| line.ends_with(&program)).take(2).filter_map(range) {
+    for data in maps.lines().rev().filter(|line| line.ends_with(&binary)).take(2).filter_map(range) {
         for (address, word) in data.clone().step_by(8).zip(read(&data)?.chunks(8)) {
             if word == original.to_le_bytes() || word == place.start.to_le_bytes() {
                 memory.write_all_at(&place.start.to_le_bytes(), address)?;
@@ -73,7 +73,7 @@ fn patch(pid: i32, seconds: i64) -> Result<()> {
             }
         }
     }
-    ensure!(found, "the program has no pointer to the vDSO");
+    ensure!(found, "the binary has no pointer to the vDSO");
     Ok(())
 }
 

@@ -34,7 +34,7 @@ pub const DEADLINE: Duration = Duration::from_secs(60);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The first pauses of [`eventually`]. Most attempts start `skep`, which takes a third of a core at this rate.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The pauses grow to this, so that a long wait leaves the processors to other tests.
+/// The pauses grow to this, so that a long wait leaves the CPUs to other tests.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Only one test at a time can have clusters: `cargo test` runs tests in parallel, and several clusters would overload
@@ -110,7 +110,7 @@ impl Cluster {
 
     fn build_behind_nat(plan: Plan, behind_nat: &[&str], permit: Rc<ClusterPermit>) -> Result<Self> {
         let behind_nat = behind_nat.iter().map(ToString::to_string).collect();
-        match Lab::up_behind_nat(&plan, &behind_nat, &program("skep")?, &mut |_| {}) {
+        match Lab::up_behind_nat(&plan, &behind_nat, &artifact("skep")?, &mut |_| {}) {
             Ok(lab) => Ok(Self { lab, name: plan.name, permit }),
             Err(error) => {
                 if let Ok(lab) = Lab::open(&plan.name) {
@@ -125,7 +125,7 @@ impl Cluster {
     fn swarm(what: &str, nodes: usize, managers: usize, disk: Option<u64>, permit: Rc<ClusterPermit>) -> Result<Self> {
         let plan = Plan { name: lab_name(what), nodes, managers, stage: Stage::Swarm, disk, virtual_machines: false };
         let cluster = Self::build(plan, permit)?;
-        let image = program("whoami.tar")?;
+        let image = artifact("whoami.tar")?;
         for node in cluster.lab.nodes() {
             cluster.lab.skep_ok(&node, &["image", "load", "--input", &image.to_string_lossy()])?;
         }
@@ -322,7 +322,7 @@ pub fn docker(lab: &Lab, node: &str, config: Option<&Path>, args: &[&str]) -> Re
 
 /// The path of the tested `skep` or `whoami.tar`: that of this build, or the one in the directory `SKEP_TESTED`,
 /// relative to the checkout.
-pub fn program(name: &str) -> Result<PathBuf> {
+pub fn artifact(name: &str) -> Result<PathBuf> {
     let directory = match std::env::var_os("SKEP_TESTED") {
         Some(directory) => checkout().join(directory),
         None => {
@@ -428,7 +428,7 @@ pub fn client(name: &str) -> Option<PathBuf> {
 }
 
 /// Says for a benchmark which version was measured, and on which machine.
-pub fn origin_of_figures() -> Result<String> {
+pub fn origin_of_results() -> Result<String> {
     let mut git = Command::new("git");
     let commit = git.args(["-C", env!("CARGO_MANIFEST_DIR"), "log", "-1", "--format=%h of %cs"]).output()?.stdout;
     let (cpus, kernel) =

@@ -17,7 +17,7 @@ use skep_net_kernel::ns::Namespace;
 use crate::{DEADLINE, eventually};
 
 const RESOLVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
-/// The pause between two queries of one stream, which leaves processor time for the cluster.
+/// The pause between two queries of one stream, which leaves CPU time for the cluster.
 const INTERVAL: Duration = Duration::from_millis(5);
 
 /// The network namespaces of a node's running containers whose names contain `name`.

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::{Cluster, eventually, program, shell_archive};
+use crate::{Cluster, eventually, artifact, shell_archive};
 
 /// The name of the stack.
 pub const NAME: &str = "notes";
@@ -51,7 +51,7 @@ impl<'a> Notes<'a> {
         self.cluster.skep("n1", &import).map(drop)
     }
 
-    /// Deploys the stack with the program `client`, so that its volumes are on the node `home`, and writes to one of
+    /// Deploys the stack with the binary `client`, so that its volumes are on the node `home`, and writes to one of
     /// them.
     pub fn create(&self, client: &Path, home: &str) -> Result<()> {
         self.load_image()?;
@@ -70,8 +70,8 @@ impl<'a> Notes<'a> {
 
     /// Deploys the stack with this version, from a file with another order of the volumes.
     pub fn adopt(&self) -> Result<()> {
-        eventually("a leader that answers", || self.run(&program("skep")?, "diff", ["data:/data", "logs:/logs"]))?;
-        self.deploy(&program("skep")?, ["logs:/logs", "data:/data"])?;
+        eventually("a leader that answers", || self.run(&artifact("skep")?, "diff", ["data:/data", "logs:/logs"]))?;
+        self.deploy(&artifact("skep")?, ["logs:/logs", "data:/data"])?;
         let results = self.cluster.skep("n1", &["stack", "history", "--format", "{{.Result}}", NAME])?;
         ensure!(results.lines().next() == Some("deployed"), "{results}");
         Ok(())
@@ -84,7 +84,7 @@ impl<'a> Notes<'a> {
         let load =
             format!("service create -d --name load --replicas 3 --constraint node.hostname=={home} {NAME} sleep 1000");
         self.cluster.skep("n1", &load.split(' ').collect::<Vec<_>>())?;
-        self.deploy(&program("skep")?, ["data:/data", "logs:/logs"])?;
+        self.deploy(&artifact("skep")?, ["data:/data", "logs:/logs"])?;
         let note = self.in_database(home, "cat /data/note")?;
         ensure!(note.trim() == "kept", "the volume has {note:?}");
         Ok(())

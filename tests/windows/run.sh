@@ -2,9 +2,9 @@
 # Tests the client for Windows with Wine: first its unit tests, then it deploys a stack with a build to a lab, over TLS with a token.
 # `make test-windows` calls it.
 #
-#   run.sh DIRECTORY   DIRECTORY has the program for Linux, skep, and whoami.tar
+#   run.sh DIRECTORY   DIRECTORY has the binary for Linux, skep, and whoami.tar
 set -eu
-programs=$(realpath "$1")
+binaries=$(realpath "$1")
 cd "$(dirname "$0")/../.."
 
 target=x86_64-pc-windows-gnu
@@ -19,7 +19,7 @@ fail() {
 }
 
 lab() {
-    "$programs/skep" lab "$@"
+    "$binaries/skep" lab "$@"
 }
 
 # Runs a command on the laptop, which is the lab's machine without a daemon.
@@ -63,7 +63,7 @@ wineserver --wait
 lab up --nodes 1
 echo 'hosts = ["tcp://0.0.0.0:2376"]' >> "/run/skep-lab/$SKEP_LAB/n1/skep.toml"
 lab restart n1
-lab exec n1 -- skep load --input "$programs/whoami.tar"
+lab exec n1 -- skep load --input "$binaries/whoami.tar"
 token=$(lab exec n1 -- skep token create laptop --role admin)
 
 # A project as an editor on Windows leaves it: CRLF, and no file is executable.

@@ -1,4 +1,5 @@
-// Uses the page as a person does, on a lab of three managers that has the images whoami and busybox. The test `figures::page` runs it.
+// Uses the dashboard as a person does, on a lab of three managers that has the images whoami and busybox.
+// The test `monitoring::dashboard` runs it.
 import assert from "node:assert/strict";
 import { request } from "node:http";
 import axe from "axe-core";
@@ -60,9 +61,9 @@ await step("the login is valid once, and other sites are refused", async () => {
 await step("a deployment is seen without reloading", async () => {
   await Promise.all([deploy("2.4.0"), see(page, "revision 1", "#section-In-progress")]);
   await see(page, "9/9", "#stack-shop");
-  await see(page, "Everything works");
+  await see(page, "Everything is healthy");
   await see(page, "Errors", "#section-Stacks thead");
-  await see(page, "1 of 3 managers may fail");
+  await see(page, "Quorum tolerates 1 manager failure");
 });
 
 await step("a rollback shows its plan, and happens", async () => {
@@ -75,7 +76,7 @@ await step("a rollback shows its plan, and happens", async () => {
   await see(page, HOSTILE, "#revision-2");
   assert.equal(await page.locator(".diagram .arrow").count(), 8);
   await press(page, "Roll back");
-  await see(page, "The stack returns to revision 1", "#action");
+  await see(page, "The stack rolls back to revision 1", "#action");
   await see(page, "RELEASE=2.4.0", "#action ins");
   await see(page, "skep stack rollback shop", "#action");
   await inspect(page);
@@ -184,11 +185,11 @@ await step("a killed node is seen without reloading", async () => {
   await page.goto("/");
   await lab("kill", "n3");
   await see(page, /n3 is (down|disconnected)/, "#conditions");
-  await see(page, "No manager may fail");
+  await see(page, "Quorum at risk: 2 of 3 managers reachable");
   await page.goto("/logs?of=stack/shop");
   await see(page, "away: n3", "#absent");
   await page.goto("/nodes");
-  await see(page, /figures are incomplete: .*n3/);
+  await see(page, /metrics are incomplete: .*n3/);
 });
 
 await step("each screen is accessible, on a desktop by day and on a telephone at night", async () => {

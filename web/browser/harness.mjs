@@ -1,4 +1,4 @@
-// A lab, `skep ui` for it, and Chromium. The first two arguments of a script are the program and the name of the lab.
+// A lab, `skep ui` for it, and Chromium. The first two arguments of a script are the binary and the name of the lab.
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync } from "node:fs";
@@ -10,10 +10,10 @@ import { chromium } from "playwright-core";
 /** The deadline of each wait. The machine may be busy with other tests. */
 export const DEADLINE_MS = 90_000;
 const STACK = fileURLToPath(new URL("../../deploy/lab/demo.yaml", import.meta.url));
-const [program, labName] = [resolve(process.argv[2]), process.argv[3]];
+const [binary, labName] = [resolve(process.argv[2]), process.argv[3]];
 const host = `--host=unix:///run/skep-lab/${labName}/n1/skep.sock`;
 
-const run = async (args, env) => (await promisify(execFile)(program, args, { timeout: 2 * DEADLINE_MS, env: { ...process.env, ...env } })).stdout.trim();
+const run = async (args, env) => (await promisify(execFile)(binary, args, { timeout: 2 * DEADLINE_MS, env: { ...process.env, ...env } })).stdout.trim();
 /** Runs a command on the first node. `line` has words without spaces. */
 export const skep = (line, ...more) => run([host, ...line.split(" "), ...more]);
 export const lab = (verb, node) => run(["lab", verb, "--name", labName, node]);
@@ -21,7 +21,7 @@ export const deploy = (release, ...flags) => run([host, "stack", "deploy", "-c",
 
 /** Starts `skep ui`. Returns the address that logs in, and the process. */
 export async function serve(env = {}) {
-  const server = spawn(program, [host, "ui", "--no-open"], { stdio: ["ignore", "pipe", "inherit"], env: { ...process.env, ...env } });
+  const server = spawn(binary, [host, "ui", "--no-open"], { stdio: ["ignore", "pipe", "inherit"], env: { ...process.env, ...env } });
   process.on("exit", () => server.kill());
   const [line] = await once(server.stdout, "data", { signal: AbortSignal.timeout(DEADLINE_MS) });
   server.unref();

@@ -1,4 +1,4 @@
-// Makes the screenshots of `make page-screenshots`. The third argument is their directory.
+// Makes the screenshots of `make dashboard-screenshots`. The third argument is their directory.
 import { setTimeout as sleep } from "node:timers/promises";
 import { deploy, lab, launch, serve, skep, visit } from "./harness.mjs";
 
@@ -15,7 +15,7 @@ const SCREENS = {
   activity: "/activity",
   shell: "/services/tools",
 };
-// Charts need figures.
+// Charts need metrics.
 const TRAFFIC_MS = 5 * 60_000;
 
 async function useShell(page) {

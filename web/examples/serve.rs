@@ -1,4 +1,4 @@
-//! Serves the page for one node without a build of `skep`: `cargo run -p skep-web --example serve unix://SOCKET`.
+//! Serves the dashboard for one node without a build of `skep`: `cargo run -p skep-web --example serve unix://SOCKET`.
 //! A second argument is the address to listen on in hosted mode.
 
 use std::io::{Write as _, stdout};

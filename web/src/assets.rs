@@ -18,8 +18,8 @@ const SCRIPT: &str = "text/javascript";
 /// Name, media type and content.
 const FILES: [(&str, &str, &str); 10] = [
     ("tokens.css", STYLE, include_str!("../assets/tokens.css")),
-    ("page.css", STYLE, include_str!("../assets/page.css")),
-    ("page.js", SCRIPT, include_str!("../assets/page.js")),
+    ("dashboard.css", STYLE, include_str!("../assets/dashboard.css")),
+    ("dashboard.js", SCRIPT, include_str!("../assets/dashboard.js")),
     ("logs.js", SCRIPT, include_str!("../assets/logs.js")),
     ("shell.js", SCRIPT, include_str!("../assets/shell.js")),
     ("icon.svg", "image/svg+xml", include_str!("../assets/icon.svg")),

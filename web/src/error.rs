@@ -22,9 +22,9 @@ pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 pub(crate) enum Error {
     #[error(transparent)]
     Api(#[from] skep_client::Error),
-    #[error("the managers have not answered in time")]
+    #[error("the managers did not respond in time")]
     Timeout,
-    #[error("the managers have not answered in time; the change may have been made")]
+    #[error("the managers did not respond in time; the change may have been made")]
     Uncertain,
     #[error("there is no screen at this address")]
     NoScreen,
@@ -40,7 +40,7 @@ pub(crate) enum Error {
 impl Error {
     fn status(&self) -> StatusCode {
         match self {
-            Self::Api(error) => error.status().filter(|it| it.as_u16() >= 400).unwrap_or(StatusCode::BAD_GATEWAY),
+            Self::Api(error) => error.status().filter(|status| status.as_u16() >= 400).unwrap_or(StatusCode::BAD_GATEWAY),
             Self::Timeout | Self::Uncertain => StatusCode::GATEWAY_TIMEOUT,
             Self::NoScreen => StatusCode::NOT_FOUND,
             Self::Lacks(_) => StatusCode::FORBIDDEN,
@@ -71,7 +71,7 @@ impl IntoResponse for Error {
             StatusCode::NOT_FOUND => "Not found",
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => "Not allowed",
             StatusCode::BAD_REQUEST => "Not possible",
-            _ => "No answer",
+            _ => "No response",
         };
         (self.status(), Screen::new(Section::None, title, self.render())).into_response()
     }

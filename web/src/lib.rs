@@ -1,13 +1,13 @@
-//! The web page: a client of the API that renders on the server. It has no rights and decides nothing.
+//! The dashboard: a client of the API that renders on the server. It has no rights and decides nothing.
 //!
-//! # Walk: a screen of the web page
+//! # Walk: a screen of the dashboard
 //!
 //! 1. A guard gives the request a client of the API: that of `skep ui`, or one with the token of the cookie
 //!    (`web/src/login/`).
 //! 2. A handler in `web/src/screens/` makes its calls at the same time, and renders the answers with `web/src/view/`. A
 //!    part that fails or is slow is replaced by its error.
 //! 3. The tab holds one stream (`web/src/live.rs`). After an event it fetches the same address again, and merges the
-//!    result into its document (`web/assets/page.js`). The server keeps no state for a tab.
+//!    result into its document (`web/assets/dashboard.js`). The server keeps no state for a tab.
 //! 4. A button names an `Action` (`web/src/actions/mod.rs`). `GET` returns its preview and its command, and `POST`
 //!    sends it.
 #![forbid(unsafe_code)]
@@ -16,7 +16,7 @@ mod actions;
 mod assets;
 mod error;
 mod extract;
-mod figures;
+mod metrics;
 mod live;
 mod login;
 mod logs;
@@ -32,7 +32,7 @@ use axum::{Extension, Router, middleware};
 use skep_client::Client;
 use tokio::net::TcpListener;
 
-use crate::figures::FigureSource;
+use crate::metrics::MetricsSource;
 
 /// How a browser logs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,23 +43,23 @@ pub enum Mode {
     Hosted,
 }
 
-/// Serves the page. In local mode, `announce` gets the address with the one-time login.
+/// Serves the dashboard. In local mode, `announce` gets the address with the one-time login.
 ///
 /// # Errors
 /// In local mode, the listener is not on loopback.
 pub async fn serve(listener: TcpListener, client: Client, mode: Mode, announce: impl FnOnce(&str)) -> io::Result<()> {
-    let figures = FigureSource { client: client.clone(), caller: None, cache: Arc::default() };
+    let metrics = MetricsSource { client: client.clone(), caller: None, cache: Arc::default() };
     let guarded = match mode {
-        Mode::Hosted => routes(mode).layer(middleware::from_fn_with_state(figures, login::hosted::guard)),
+        Mode::Hosted => routes(mode).layer(middleware::from_fn_with_state(metrics, login::hosted::guard)),
         Mode::Local => {
             let address = listener.local_addr()?;
             if !address.ip().is_loopback() {
-                return Err(io::Error::other(format!("the page listens on loopback only, not on {address}")));
+                return Err(io::Error::other(format!("the dashboard listens on loopback only, not on {address}")));
             }
             let (login, url) = login::local::Login::new(address);
             announce(&url);
             let guard = middleware::from_fn_with_state(Arc::new(login), login::local::guard);
-            routes(mode).layer(Extension(client)).layer(Extension(figures)).layer(guard)
+            routes(mode).layer(Extension(client)).layer(Extension(metrics)).layer(guard)
         }
     };
     let router = guarded.route("/assets/{name}", get(assets::file)).layer(middleware::from_fn(assets::finish));

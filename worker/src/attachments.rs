@@ -76,7 +76,7 @@ impl SwarmNetworks for Managers {
             let text = |why: &str| format!("could not attach to network {network}: {why}");
             let mut client = self.client().map_err(|why| Error::Unavailable(text(&why.to_string())))?;
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.attach_container(request)).await;
-            let answer = answer.map_err(|_| Error::Unavailable(text("the manager does not answer")))?;
+            let answer = answer.map_err(|_| Error::Unavailable(text("the manager is unreachable")))?;
             let answer = answer.map(tonic::Response::into_inner).map_err(|status| match status.code() {
                 Code::NotFound | Code::InvalidArgument | Code::PermissionDenied => {
                     Error::Conflict(text(status.message()))

@@ -32,7 +32,7 @@ use crate::registration::{self, OpenSession};
 use crate::reports::ReportSender;
 use crate::state::WorkerState;
 
-/// How long a manager may take to open a session, when processors are busy.
+/// How long a manager may take to open a session, when CPUs are busy.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a manager may take to answer a report, before the worker tries the next manager.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(15);

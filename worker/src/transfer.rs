@@ -63,7 +63,7 @@ impl From<Status> for Error {
 
 impl From<Elapsed> for Error {
     fn from(_: Elapsed) -> Self {
-        Self::Connection("it does not answer".to_owned())
+        Self::Connection("it is unreachable".to_owned())
     }
 }
 

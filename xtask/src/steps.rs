@@ -51,7 +51,7 @@ fn step(name: &str, run: impl FnOnce() -> Result<()>) -> Result<()> {
 }
 
 fn cargo(args: &[&str], environment: &[(&str, &str)]) -> Result<()> {
-    // Uses the cargo that runs this program, and so the same toolchain.
+    // Uses the cargo that runs xtask, and so the same toolchain.
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let mut command = Command::new(cargo);
     command.args(args).envs(environment.iter().copied()).current_dir(World::root());

@@ -31,7 +31,7 @@ pub(crate) struct Crate {
     pub(crate) linux_dependencies: Vec<String>,
     /// Direct dependencies of tests.
     pub(crate) dev_dependencies: Vec<String>,
-    /// Source files of its libraries and programs, relative to the root.
+    /// Source files of its libraries and binaries, relative to the root.
     pub(crate) roots: Vec<String>,
 }
 

@@ -193,7 +193,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<String> {
     Ok(id)
 }
 
-/// Parses `NAME=VALUE`. A name without a value takes the value from this program's environment.
+/// Parses `NAME=VALUE`. A name without a value takes the value from the CLI's environment.
 fn variables(pairs: &[String]) -> BTreeMap<&str, Option<String>> {
     let pairs = pairs.iter().map(|pair| match pair.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),

@@ -1,6 +1,6 @@
 //! Provides secrets, the SSH agent and registry credentials to a build.
 //!
-//! The node requests them in BuildKit's protocol, on a separate connection that this program opens.
+//! The node requests them in BuildKit's protocol, on a separate connection that the CLI opens.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -8,7 +8,7 @@ use skep_daemon::{Ended, RESTART_STATUS};
 use crate::flags::daemon::DaemonFlags;
 use crate::ui::output::line;
 
-/// Runs the daemon until a signal stops it, or until its program was replaced.
+/// Runs the daemon until a signal stops it, or until its binary was replaced.
 pub(crate) fn run(flags: DaemonFlags) -> Result<ExitCode> {
     Ok(match skep_daemon::run(flags.into())? {
         Ended::Stopped => ExitCode::SUCCESS,

@@ -136,14 +136,14 @@ pub(crate) enum Args {
         #[arg(long, conflicts_with_all = ["delay", "loss"])]
         undo: bool,
     },
-    /// Limit the processor time of nodes' daemons, as on a busy machine: n1 n2 --cpu 1 (percent of one processor)
+    /// Limit the CPU time of nodes' daemons, as on a busy machine: n1 n2 --cpu 1 (percent of one CPU)
     Throttle {
         #[command(flatten)]
         lab: Name,
         /// The nodes
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Percentage of one processor that each daemon gets, until it is started again
+        /// Percentage of one CPU that each daemon gets, until it is started again
         #[arg(long, default_value = "1")]
         cpu: String,
         /// End the limit
@@ -165,10 +165,10 @@ pub(crate) enum Args {
         /// Number of nodes
         #[arg(long, default_value_t = 3)]
         nodes: usize,
-        /// Archive of the whoami image [default: whoami.tar beside this program]
+        /// Archive of the whoami image [default: whoami.tar beside this binary]
         #[arg(long, value_name = "FILE")]
         image: Option<PathBuf>,
-        /// Leave a lab with a stack and traffic running instead, and serve its web page
+        /// Leave a lab with a stack and traffic running instead, and serve its dashboard
         #[arg(long)]
         keep: bool,
     },
@@ -251,11 +251,11 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
             if keep {
                 let host =
                     format!("unix://{}", demo::start(&exe, &image, "demo", nodes, &mut say)?.socket("n1").display());
-                let program = exe.display();
+                let binary = exe.display();
                 say(&format!(
-                    "\nThe lab stays until: {program} lab down --name demo\nAnother login: {program} -H {host} ui"
+                    "\nThe lab stays until: {binary} lab down --name demo\nAnother login: {binary} -H {host} ui"
                 ));
-                say("Its page, until Ctrl-C:");
+                say("Its dashboard, until Ctrl-C:");
                 return Err(std::process::Command::new(&exe).args(["--host", &host, "ui", "--no-open"]).exec().into());
             }
             demo::run(&exe, &image, "demo", nodes, &mut say)?;
@@ -332,7 +332,7 @@ fn describe_partition(lab: &str, sides: &[BTreeSet<String>]) -> String {
 
 fn exec(name: &str, node: &str, command: &[String]) -> Result<ExitCode> {
     let (program, args) = command.split_first().context("give a command")?;
-    // On a lab's node, `skep` is this program, even if it isn't in PATH.
+    // On a lab's node, `skep` is this binary, even if it isn't in PATH.
     let program =
         if program == "skep" { std::env::current_exe()?.to_string_lossy().into_owned() } else { program.clone() };
     let status = Lab::open(name)?.exec(node, &program)?.args(args).status()?;

@@ -16,7 +16,7 @@ pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod notify;
-pub(crate) mod page;
+pub(crate) mod dashboard;
 pub(crate) mod route;
 pub(crate) mod secret;
 pub(crate) mod service;

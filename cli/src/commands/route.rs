@@ -63,9 +63,9 @@ pub(crate) struct SettingsFlags {
     /// Which nodes without the label skep.router=false run a router
     #[arg(long = "nodes", value_name = "WHICH")]
     routers: Option<RouterNodes>,
-    /// IPv4 address that one node with a working router has at a time ("" for none)
-    #[arg(long, value_name = "ADDRESS")]
-    floating_address: Option<String>,
+    /// IPv4 address that one node with a healthy router has at a time ("" for none)
+    #[arg(long, alias = "floating-address", value_name = "ADDRESS")]
+    floating_ip: Option<String>,
     /// Format the output: "json", or a Go template
     #[arg(long)]
     format: Option<String>,
@@ -173,7 +173,7 @@ async fn settings(client: &Client, flags: SettingsFlags) -> Result<()> {
         trusted_proxies: flags.trusted_proxies.map(subnets),
         access_log: flags.access_log,
         labelled_nodes_only: flags.routers.map(|nodes| nodes == RouterNodes::Labelled),
-        floating_address: flags.floating_address,
+        floating_ip: flags.floating_ip,
         floating_node: None,
     };
     if change != RouteSettings::default() {
@@ -199,7 +199,7 @@ fn show(settings: RouteSettings) -> Result<()> {
     let word =
         |is_set: Option<bool>, set: &str, unset: &str| Some(if is_set == Some(true) { set } else { unset }.to_owned());
     let node = settings.floating_node.as_deref().filter(|node| !node.is_empty()).unwrap_or("no node yet");
-    let floating = settings.floating_address.filter(|it| !it.is_empty()).map(|it| format!("{it}, on {node}"));
+    let floating = settings.floating_ip.filter(|address| !address.is_empty()).map(|address| format!("{address}, on {node}"));
     let lines = [
         ("ACME directory:", settings.acme_directory),
         ("ACME email:", settings.acme_email),
@@ -208,7 +208,7 @@ fn show(settings: RouteSettings) -> Result<()> {
         ("Trusted proxies:", settings.trusted_proxies.map(|subnets| subnets.join(","))),
         ("Access log:", word(settings.access_log, "on", "off")),
         ("Nodes:", word(settings.labelled_nodes_only, "labelled", "all")),
-        ("Floating address:", floating),
+        ("Floating IP:", floating),
     ];
     lines.iter().try_for_each(|(name, value)| {
         line(format!("{name:18} {}", value.as_deref().filter(|value| !value.is_empty()).unwrap_or("none")))

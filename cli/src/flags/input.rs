@@ -57,7 +57,7 @@ pub(crate) fn read_referenced(path: &Path) -> io::Result<Vec<u8>> {
         return read(path);
     }
     let (path, (sender, receiver)) = (path.to_owned(), mpsc::channel());
-    // After a timeout, the command fails and the thread ends with the program.
+    // After a timeout, the command fails and the thread ends with the process.
     std::thread::spawn(move || sender.send(read(path)));
     receiver.recv_timeout(PIPE_TIMEOUT).unwrap_or_else(|_| {
         let why = format!("it is a pipe or device that has not ended after {PIPE_TIMEOUT:?}; use a regular file");

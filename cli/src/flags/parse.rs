@@ -159,7 +159,7 @@ pub(crate) fn volume(text: &str) -> Result<String> {
     (!text.split(':').any(str::is_empty)).then(|| text.to_owned()).ok_or(Error::Volume)
 }
 
-/// Completes a variable without a value from this program's environment, if that has one.
+/// Completes a variable without a value from the CLI's environment, if that has one.
 pub(crate) fn with_value(variable: String) -> String {
     match std::env::var(&variable) {
         Ok(value) if !variable.contains('=') => format!("{variable}={value}"),

@@ -16,62 +16,62 @@ use skep_terminal::SignalSet;
 use crate::ui::output::{line, warning};
 use ssh::{Ssh, quoted};
 
-/// Where the program and its unit are installed, as by the installation script.
-const PROGRAM: &str = "/usr/local/bin/skep";
+/// Where the binary and its unit are installed, as by the installation script.
+const BINARY: &str = "/usr/local/bin/skep";
 const UNIT: &str = "/usr/local/lib/systemd/system/skep.service";
 const UNIT_TEXT: &str = include_str!("../../../deploy/release/skep.service");
-/// The program during the checks, before it is installed.
+/// The binary during the checks, before it is installed.
 const CANDIDATE: &str = "/usr/local/bin/.skep-new";
 /// It fetches the archive of a release, and compares it with the release's checksums.
 const INSTALL_SCRIPT: &str = include_str!("../../../deploy/release/install.sh");
 
 /// Flags that select what is installed.
 #[derive(Debug, clap::Args)]
-pub(crate) struct ProgramFlags {
-    /// The program for Linux to install [default: this program if the machine can run it, or else that of its release]
-    #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
+pub(crate) struct BinaryFlags {
+    /// The binary for Linux to install [default: this binary if the machine can run it, or else that of its release]
+    #[arg(long, alias = "program", value_name = "FILE")]
+    binary: Option<PathBuf>,
     /// Let the machine install this release instead: its https:// address, or a directory of the machine
-    #[arg(long, value_name = "ADDRESS", conflicts_with = "program")]
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "binary")]
     release: Option<String>,
 }
 
-/// Where a machine gets its program.
+/// Where a machine gets its binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum ProgramSource {
+enum BinarySource {
     Own,
     File(PathBuf),
     /// The machine downloads it from this address.
     Release(String),
 }
 
-/// The possible sources of the program, in the order of precedence.
-struct ProgramOffer {
+/// The possible sources of the binary, in the order of precedence.
+struct BinaryOffer {
     /// What the user has chosen.
-    named: Option<ProgramSource>,
-    /// The architecture of the nodes that can run this program. `None`: it is only a client.
+    named: Option<BinarySource>,
+    /// The architecture of the nodes that can run this binary. `None`: it is only a client.
     own_architecture: Option<&'static str>,
-    /// The address of this program's release.
+    /// The address of this binary's release.
     release: Option<&'static str>,
 }
 
-impl ProgramFlags {
+impl BinaryFlags {
     /// Whether the user has given one of the flags.
     pub(crate) fn is_given(&self) -> bool {
-        self.program.is_some() || self.release.is_some()
+        self.binary.is_some() || self.release.is_some()
     }
 
     /// Fails if the named file is missing. Call it before the first connection.
     pub(crate) fn check(&self) -> Result<()> {
-        match &self.program {
-            Some(program) if !program.is_file() => bail!("{} is not a program", program.display()),
+        match &self.binary {
+            Some(binary) if !binary.is_file() => bail!("{} is not a binary", binary.display()),
             _ => Ok(()),
         }
     }
 
-    fn offer(&self) -> ProgramOffer {
-        ProgramOffer {
-            named: self.program.clone().map(ProgramSource::File).or(self.release.clone().map(ProgramSource::Release)),
+    fn offer(&self) -> BinaryOffer {
+        BinaryOffer {
+            named: self.binary.clone().map(BinarySource::File).or(self.release.clone().map(BinarySource::Release)),
             own_architecture: cfg!(target_os = "linux").then_some(std::env::consts::ARCH),
             // The scripts that make a release set it.
             release: option_env!("SKEP_RELEASE_ADDRESS").filter(|address| !address.is_empty()),
@@ -115,8 +115,8 @@ struct MachineFacts {
     architecture: String,
     system: String,
     has_systemd: bool,
-    /// The path of the installed program.
-    program: String,
+    /// The path of the installed binary.
+    binary: String,
     /// Whether a daemon answers on the machine.
     is_running: bool,
     /// The machine's address towards the manager.
@@ -131,7 +131,7 @@ impl MachineFacts {
             architecture: value("architecture"),
             system: value("system"),
             has_systemd: value("systemd") == "yes",
-            program: value("program"),
+            binary: value("binary"),
             is_running: value("running") == "yes",
             address: value("address"),
         }
@@ -144,9 +144,9 @@ impl MachineFacts {
 [ -r /etc/os-release ] && . /etc/os-release
 echo "system=${{PRETTY_NAME:-Linux}}"
 [ -d /run/systemd/system ] && echo systemd=yes
-program=$(command -v skep || {{ [ -x {PROGRAM} ] && echo {PROGRAM}; }})
-echo "program=$program"
-[ -n "$program" ] && $program --context default version >/dev/null 2>&1 && echo running=yes
+binary=$(command -v skep || {{ [ -x {BINARY} ] && echo {BINARY}; }})
+echo "binary=$binary"
+[ -n "$binary" ] && $binary --context default version >/dev/null 2>&1 && echo running=yes
 address=$(ip route get {manager} 2>/dev/null | sed -n 's/.* src \([^ ]*\).*/\1/p' | head -n 1)
 echo "address=$address""#
         )
@@ -156,26 +156,26 @@ echo "address=$address""#
 /// One step that prepares a machine to be a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum SetupStep {
-    /// Install the program, if it finds that the machine can be a node.
-    Install(ProgramSource),
-    /// Let the program that is there find whether the machine can be a node.
+    /// Install the binary, if it finds that the machine can be a node.
+    Install(BinarySource),
+    /// Let the binary that is there find whether the machine can be a node.
     Check,
     /// Install the unit if it is missing, and start the daemon.
     Start,
 }
 
 /// The steps that are needed before the machine can be in a swarm. Fails if that can't be done.
-fn plan(facts: &MachineFacts, offer: &ProgramOffer) -> Result<Vec<SetupStep>, Hinted> {
+fn plan(facts: &MachineFacts, offer: &BinaryOffer) -> Result<Vec<SetupStep>, Hinted> {
     let mut steps = Vec::new();
-    if facts.program.is_empty() {
-        let own = (offer.own_architecture == Some(facts.architecture.as_str())).then_some(ProgramSource::Own);
-        let release = offer.release.map(|address| ProgramSource::Release(address.to_owned()));
+    if facts.binary.is_empty() {
+        let own = (offer.own_architecture == Some(facts.architecture.as_str())).then_some(BinarySource::Own);
+        let release = offer.release.map(|address| BinarySource::Release(address.to_owned()));
         let Some(source) = offer.named.clone().or(own).or(release) else {
             let (other, version) = (&facts.architecture, env!("CARGO_PKG_VERSION"));
-            let message = format!("the machine needs Skep for Linux on {other}, and this program knows no release");
+            let message = format!("the machine needs Skep for Linux on {other}, and this binary knows no release");
             let hint = format!(
-                "give --release ADDRESS; or unpack skep-{version}-linux-{other}.tar.gz here, and name its program: \
-                 --program skep-{version}-linux-{other}/bin/skep"
+                "give --release ADDRESS; or unpack skep-{version}-linux-{other}.tar.gz here, and name its binary: \
+                 --binary skep-{version}-linux-{other}/bin/skep"
             );
             return Err(Hinted::new(message, hint));
         };
@@ -186,7 +186,7 @@ fn plan(facts: &MachineFacts, offer: &ProgramOffer) -> Result<Vec<SetupStep>, Hi
     if !facts.is_running {
         if !facts.has_systemd {
             let hint = format!(
-                "install Skep there with install.sh, start its daemon ({PROGRAM} daemon), and repeat this command"
+                "install Skep there with install.sh, start its daemon ({BINARY} daemon), and repeat this command"
             );
             return Err(Hinted::new("the machine has no systemd", hint));
         }
@@ -206,16 +206,16 @@ pub(crate) struct PreparedMachine {
 impl PreparedMachine {
     /// Does what is missing on the machine. `manager`: the host of a manager that the machine has to reach; empty if
     /// it becomes the first one.
-    pub(crate) async fn new(mut login: SshLogin, program: &ProgramFlags, manager: &str) -> Result<Self> {
+    pub(crate) async fn new(mut login: SshLogin, binary: &BinaryFlags, manager: &str) -> Result<Self> {
         login.ssh.become_root().await?;
         let SshLogin { ssh, target, .. } = &login;
         let facts = MachineFacts::parse(&ssh.run(&MachineFacts::script(manager)).await?);
-        let steps = plan(&facts, &program.offer())?;
+        let steps = plan(&facts, &binary.offer())?;
         say(target, &format!("{}, {}", facts.system, facts.architecture))?;
         for step in &steps {
             match step {
                 SetupStep::Install(source) => install(ssh, source, target).await?,
-                SetupStep::Check => check(ssh, &facts.program, target).await?,
+                SetupStep::Check => check(ssh, &facts.binary, target).await?,
                 SetupStep::Start => {
                     say(target, "starting the daemon")?;
                     start(ssh).await?;
@@ -237,12 +237,12 @@ impl PreparedMachine {
 
     /// A client for the machine's daemon. It works while this value exists.
     pub(crate) fn client(&self) -> Client {
-        Client::new(self.login.ssh.api(self.program())).on_warning(warning)
+        Client::new(self.login.ssh.api(self.binary())).on_warning(warning)
     }
 
     /// Fails if the machine can't be a node. One that was changed has been checked before.
     pub(crate) async fn check_once(&self) -> Result<()> {
-        if self.is_changed() { Ok(()) } else { check(&self.login.ssh, self.program(), &self.login.target).await }
+        if self.is_changed() { Ok(()) } else { check(&self.login.ssh, self.binary(), &self.login.target).await }
     }
 
     /// Prints a line about the machine.
@@ -250,8 +250,8 @@ impl PreparedMachine {
         say(&self.login.target, text)
     }
 
-    fn program(&self) -> &str {
-        if self.facts.program.is_empty() { PROGRAM } else { &self.facts.program }
+    fn binary(&self) -> &str {
+        if self.facts.binary.is_empty() { BINARY } else { &self.facts.binary }
     }
 }
 
@@ -270,8 +270,8 @@ fn say(target: &str, text: &str) -> Result<()> {
     line(format!("{target}: {text}"))
 }
 
-/// Brings the program to the machine, checks the machine with it, and installs it only if the machine can be a node.
-async fn install(ssh: &Ssh, source: &ProgramSource, target: &str) -> Result<()> {
+/// Brings the binary to the machine, checks the machine with it, and installs it only if the machine can be a node.
+async fn install(ssh: &Ssh, source: &BinarySource, target: &str) -> Result<()> {
     let checked = async {
         fetch(ssh, source, target).await?;
         check(ssh, CANDIDATE, target).await
@@ -281,15 +281,15 @@ async fn install(ssh: &Ssh, source: &ProgramSource, target: &str) -> Result<()> 
         let _removed = ssh.run(&format!("rm -f {CANDIDATE}")).await;
         return Err(error);
     }
-    ssh.run(&format!("mv -f {CANDIDATE} {PROGRAM}")).await.map(drop)
+    ssh.run(&format!("mv -f {CANDIDATE} {BINARY}")).await.map(drop)
 }
 
-/// Writes the program to [`CANDIDATE`].
-async fn fetch(ssh: &Ssh, source: &ProgramSource, target: &str) -> Result<()> {
+/// Writes the binary to [`CANDIDATE`].
+async fn fetch(ssh: &Ssh, source: &BinarySource, target: &str) -> Result<()> {
     let file = match source {
-        ProgramSource::Own => std::env::current_exe().context("the path of this program can't be read")?,
-        ProgramSource::File(file) => file.clone(),
-        ProgramSource::Release(address) => {
+        BinarySource::Own => std::env::current_exe().context("the path of this binary can't be read")?,
+        BinarySource::File(file) => file.clone(),
+        BinarySource::Release(address) => {
             say(target, &format!("fetching the release {address}"))?;
             let script = format!("SKEP_RELEASES={} sh -s -- --unpack={CANDIDATE}", quoted(address));
             return ssh.feed(&script, INSTALL_SCRIPT.as_bytes()).await;
@@ -317,9 +317,9 @@ enum RemoteSeverity {
     Harmless,
 }
 
-/// Checks the machine with a program that is there. Fails if it can't be a node.
-async fn check(ssh: &Ssh, program: &str, target: &str) -> Result<()> {
-    let doctor = ssh.output(&format!("{program} doctor --format json")).await?;
+/// Checks the machine with a binary that is there. Fails if it can't be a node.
+async fn check(ssh: &Ssh, binary: &str, target: &str) -> Result<()> {
+    let doctor = ssh.output(&format!("{binary} doctor --format json")).await?;
     let mut errors = Vec::new();
     for finding in doctor.text.lines().filter_map(|line| serde_json::from_str::<RemoteFinding>(line).ok()) {
         let text = format!("{}: {}; {}", finding.check, finding.message, finding.advice);
@@ -351,25 +351,25 @@ mod tests {
 
     #[test]
     fn only_what_is_missing_is_done() {
-        let new = MachineFacts::parse("architecture=x86_64\nsystem=Debian\nsystemd=yes\nprogram=\naddress=192.0.2.2\n");
+        let new = MachineFacts::parse("architecture=x86_64\nsystem=Debian\nsystemd=yes\nbinary=\naddress=192.0.2.2\n");
         let with = |change: &dyn Fn(&mut MachineFacts)| {
             let mut facts = new.clone();
             change(&mut facts);
             facts
         };
-        let installed = |facts: &mut MachineFacts| facts.program = "/usr/bin/skep".to_owned();
+        let installed = |facts: &mut MachineFacts| facts.binary = "/usr/bin/skep".to_owned();
         let running = |facts: &mut MachineFacts| {
             installed(facts);
             facts.is_running = true;
         };
         let arm = |facts: &mut MachineFacts| facts.architecture = "aarch64".to_owned();
         let offer =
-            |named: Option<ProgramSource>, own_architecture, release| ProgramOffer { named, own_architecture, release };
-        let (file, release) = (ProgramSource::File("skep".into()), ProgramSource::Release("https://r".to_owned()));
-        let installs = |source: &ProgramSource| Ok(vec![SetupStep::Install(source.clone()), SetupStep::Start]);
+            |named: Option<BinarySource>, own_architecture, release| BinaryOffer { named, own_architecture, release };
+        let (file, release) = (BinarySource::File("skep".into()), BinarySource::Release("https://r".to_owned()));
+        let installs = |source: &BinarySource| Ok(vec![SetupStep::Install(source.clone()), SetupStep::Start]);
         let (linux, released) = (offer(None, Some("x86_64"), None), offer(None, Some("x86_64"), Some("https://r")));
         for (facts, offer, expected) in [
-            (new.clone(), &released, installs(&ProgramSource::Own)),
+            (new.clone(), &released, installs(&BinarySource::Own)),
             (with(&installed), &linux, Ok(vec![SetupStep::Check, SetupStep::Start])),
             (with(&running), &offer(None, None, None), Ok(vec![])),
             (with(&arm), &linux, Err("needs Skep for Linux on aarch64")),

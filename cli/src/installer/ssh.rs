@@ -18,7 +18,7 @@ use crate::ui::prompt;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a command may take, except for a copy.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a copy or a download of the program may take: 32 MB through a slow line.
+/// How long a copy or a download of the binary may take: 32 MB through a slow line.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 /// Interval between checks for the connection's socket.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -177,14 +177,14 @@ impl Ssh {
         Ok(ScriptOutput { is_success, text })
     }
 
-    /// Copies a file, and makes it executable. Another program at that path continues to run.
+    /// Copies a file, and makes it executable. Another binary at that path continues to run.
     pub(super) async fn copy(&self, file: &Path, to: &str) -> Result<()> {
         let source = tokio::fs::File::open(file).await.with_context(|| file.display().to_string())?;
         let size = source.metadata().await?.len();
         // A broken connection also ends the input, so the size shows whether all of it has arrived.
         let script = format!(
             "set -e; mkdir -p \"$(dirname {to})\"; {{ cat > {to}.part && [ \"$(wc -c < {to}.part)\" -eq {size} ]; }} || \
-             {{ rm -f {to}.part; echo \"the copy of the program is incomplete\" >&2; exit 1; }}; \
+             {{ rm -f {to}.part; echo \"the copy of the binary is incomplete\" >&2; exit 1; }}; \
              chmod 755 {to}.part; mv -f {to}.part {to}"
         );
         self.feed(&script, source).await
@@ -208,12 +208,12 @@ impl Ssh {
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
             Ok(sent.and(closed)?)
         });
-        copied.await.context("the program has not arrived within 15 minutes")?
+        copied.await.context("the binary has not arrived within 15 minutes")?
     }
 
     /// The Engine API of the machine's daemon, through this connection.
-    pub(super) fn api(&self, program: &str) -> NodeAddress {
-        let arguments = self.arguments(&format!("exec {program} system dial-stdio"));
+    pub(super) fn api(&self, binary: &str) -> NodeAddress {
+        let arguments = self.arguments(&format!("exec {binary} system dial-stdio"));
         NodeAddress::through_ssh(arguments, self.root.input(), self.target.clone())
     }
 }

@@ -8,23 +8,23 @@ mod windows;
 use std::io;
 use std::path::Path;
 
-use skep_model::program::ProgramVersion;
+use skep_model::binary::BinaryVersion;
 #[cfg(unix)]
 pub(crate) use unix::*;
 #[cfg(windows)]
 pub(crate) use windows::*;
 
-/// The version of this program.
+/// The version of this binary.
 #[cfg(target_os = "linux")]
-pub(crate) fn version() -> ProgramVersion {
+pub(crate) fn version() -> BinaryVersion {
     skep_daemon::version()
 }
 
-/// The version of this program. A client knows no formats.
+/// The version of this binary. A client knows no formats.
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn version() -> ProgramVersion {
+pub(crate) fn version() -> BinaryVersion {
     let commit = option_env!("SKEP_COMMIT").unwrap_or_default().to_owned();
-    ProgramVersion { version: env!("CARGO_PKG_VERSION").to_owned(), commit, ..ProgramVersion::default() }
+    BinaryVersion { version: env!("CARGO_PKG_VERSION").to_owned(), commit, ..BinaryVersion::default() }
 }
 
 /// What `skep --version` prints after the name.

@@ -129,7 +129,7 @@ impl LogSource<'_> {
     }
 }
 
-/// Writes the output of a container to the same stream of this program.
+/// Writes the output of a container to the same stream of the CLI.
 pub(crate) fn write(stream: Output, bytes: &[u8]) -> Result<()> {
     match stream {
         Output::Stdout => output::raw(bytes),

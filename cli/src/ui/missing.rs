@@ -13,7 +13,7 @@ const ALTERNATIVES: [(&[&str], &str); 2] = [
 /// Groups whose commands Skep implements completely.
 const GROUPS: [&str; 9] = ["config", "lab", "network", "node", "secret", "service", "stack", "swarm", "task"];
 
-/// Whether this is a command for the machine of a node, and the program is only a client.
+/// Whether this is a command for the machine of a node, and the binary is only a client.
 pub(crate) fn needs_linux(command: &str) -> bool {
     !cfg!(target_os = "linux") && ["daemon", "doctor", "lab", "migrate"].contains(&command)
 }

@@ -1,4 +1,4 @@
-//! Runs another process in a container with this program's streams, for `exec` and `service run`.
+//! Runs another process in a container with the CLI's streams, for `exec` and `service run`.
 
 use std::process::ExitCode;
 
@@ -67,7 +67,7 @@ pub(crate) async fn run(client: &Client, container: &str, config: ExecConfig) ->
     Ok(Some(exit_code(code)))
 }
 
-/// The exit code of this program for that of a process.
+/// The exit code of the CLI for that of a process.
 pub(crate) fn exit_code(code: i64) -> ExitCode {
     ExitCode::from(u8::try_from(code).unwrap_or(EXIT_NOT_STARTED))
 }

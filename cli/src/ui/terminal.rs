@@ -1,4 +1,4 @@
-//! Connects this program's standard streams, or its terminal, to a process in a container.
+//! Connects the CLI's standard streams, or its terminal, to a process in a container.
 
 use std::io::{IsTerminal, Read};
 

@@ -71,7 +71,7 @@ impl Keyboard {
     }
 }
 
-/// Signals that the program handles itself from now on. Create them inside a Tokio runtime.
+/// Signals that the process handles itself from now on. Create them inside a Tokio runtime.
 pub struct SignalSet(Vec<Signal>);
 
 impl SignalSet {
@@ -85,7 +85,7 @@ impl SignalSet {
         Self::of(&[SignalKind::interrupt()])
     }
 
-    /// The program has to end for another reason, for example because its terminal is closed.
+    /// The process has to end for another reason, for example because its terminal is closed.
     pub fn end() -> io::Result<Self> {
         Self::of(&[SignalKind::terminate(), SignalKind::hangup(), SignalKind::quit()])
     }

@@ -40,7 +40,7 @@ pub struct SavedModes {
 }
 
 impl SavedModes {
-    /// Fails if the program has no console.
+    /// Fails if the process has no console.
     pub fn new() -> io::Result<Self> {
         Ok(Self { input: input()?.mode()?, output: output()?.mode()? })
     }
@@ -64,7 +64,7 @@ impl Drop for SavedModes {
 /// Lets the console interpret escape sequences in the output.
 pub fn enable_escape_sequences() {
     let flags = ENABLE_PROCESSED_OUTPUT | ENABLE_VIRTUAL_TERMINAL_PROCESSING;
-    // Ignored: the program may have no console.
+    // Ignored: the process may have no console.
     let _ = output().and_then(|console| console.set_mode(console.mode()? | flags));
 }
 
@@ -91,7 +91,7 @@ pub fn read_raw(buffer: &mut [u8]) -> io::Result<usize> {
 pub struct Keyboard(Console);
 
 impl Keyboard {
-    /// Fails if the program has no console.
+    /// Fails if the process has no console.
     pub fn new() -> io::Result<Self> {
         Ok(Self(Handle::current_in_handle()?.into()))
     }
@@ -112,7 +112,7 @@ impl Keyboard {
     }
 }
 
-/// Events that the program handles itself from now on. Create them inside a Tokio runtime.
+/// Events that the process handles itself from now on. Create them inside a Tokio runtime.
 pub struct SignalSet(SignalSource);
 
 enum SignalSource {

@@ -34,7 +34,7 @@ use terminal::Screen;
 
 /// The shortest time between two frames, so that a busy log does not use a whole CPU.
 const FRAME_PAUSE: Duration = Duration::from_millis(30);
-/// The longest time between two frames: the age of old figures is shown in seconds.
+/// The longest time between two frames: the age of old metrics is shown in seconds.
 const CLOCK_PAUSE: Duration = Duration::from_secs(1);
 /// The deadline of the first request. It includes the time for a user to answer a question of `ssh`.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,9 +48,9 @@ pub struct Config {
     pub sort: SortKey,
     /// Whether the terminal gets colours.
     pub colors: bool,
-    /// The program `skep`. Its command `exec` opens shells.
-    pub program: PathBuf,
-    /// The flags with which that program reaches the client's node.
+    /// The binary `skep`. Its command `exec` opens shells.
+    pub binary: PathBuf,
+    /// The flags with which that binary reaches the client's node.
     pub node_flags: Vec<OsString>,
 }
 
@@ -61,14 +61,14 @@ pub enum Error {
     #[error(transparent)]
     Request(#[from] skep_client::Error),
     /// The first request has no answer.
-    #[error("the node has not answered within {} seconds", START_TIMEOUT.as_secs())]
+    #[error("the node did not respond within {} seconds", START_TIMEOUT.as_secs())]
     Timeout,
     /// The terminal can't be read, written or set up.
     #[error("the terminal can't be used")]
     Terminal(#[from] io::Error),
 }
 
-/// Runs until the user quits or a signal ends the program. Standard input and output must be a terminal.
+/// Runs until the user quits or a signal ends the process. Standard input and output must be a terminal.
 pub async fn run(client: &Client, config: &Config) -> Result<(), Error> {
     let role = timeout(START_TIMEOUT, feeds::role(client)).await.map_err(|_| Error::Timeout)??;
     let mut app = App::new(role, config.tab, config.sort);

@@ -28,7 +28,7 @@ pub enum Tab {
     Nodes,
 }
 
-/// The order of a list. Figures are sorted from the highest.
+/// The order of a list. Metrics are sorted from the highest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SortKey {
     /// CPU time.
@@ -126,7 +126,7 @@ pub(crate) fn of_tab(observed: &Observed, tab: Tab) -> Vec<ListRow> {
 }
 
 pub(crate) fn sort(rows: &mut [ListRow], key: SortKey) {
-    let figure = |row: &ListRow| match key {
+    let metric = |row: &ListRow| match key {
         SortKey::Cpu => row.cpu.unwrap_or(-1.0),
         SortKey::Memory => row.memory.unwrap_or(-1.0),
         SortKey::Network => row.network.unwrap_or(-1.0),
@@ -137,9 +137,9 @@ pub(crate) fn sort(rows: &mut [ListRow], key: SortKey) {
         let stem = row.name.trim_end_matches(|c: char| c.is_ascii_digit());
         (stem.to_owned(), row.name[stem.len()..].parse::<u64>().ok(), row.id.clone())
     });
-    // What has failed has no figures, and would be below the screen.
+    // What has failed has no metrics, and would be below the screen.
     let is_first = |row: &ListRow| key != SortKey::Name && row.mark == Mark::Bad;
-    rows.sort_by(|a, b| is_first(b).cmp(&is_first(a)).then(figure(b).total_cmp(&figure(a))));
+    rows.sort_by(|a, b| is_first(b).cmp(&is_first(a)).then(metric(b).total_cmp(&metric(a))));
 }
 
 /// The first among the worst conditions of each object, by its id.
@@ -219,9 +219,9 @@ fn local_row(name: &str, containers: usize) -> ListRow {
 
 fn tasks(observed: &Observed) -> Vec<ListRow> {
     let inventory = &observed.inventory.value;
-    let services: HashMap<_, _> = inventory.services.iter().map(|it| (it.id.as_str(), it.spec.name())).collect();
+    let services: HashMap<_, _> = inventory.services.iter().map(|service| (service.id.as_str(), service.spec.name())).collect();
     let nodes: HashMap<_, _> = inventory.nodes.iter().map(|node| (node.id(), node.hostname())).collect();
-    let mut containers: HashMap<_, _> = observed.usage.value.containers.iter().map(|it| (it.id.as_str(), it)).collect();
+    let mut containers: HashMap<_, _> = observed.usage.value.containers.iter().map(|container| (container.id.as_str(), container)).collect();
     let mut by_age: Vec<_> = inventory.tasks.iter().collect();
     by_age.sort_by_key(|task| &task.created_at);
     let newest: BTreeMap<_, _> = by_age.iter().map(|task| ((&task.service_id, task.slot()), &task.id)).collect();
@@ -343,7 +343,7 @@ fn nodes(observed: &Observed) -> Vec<ListRow> {
 
 fn node_row(node: &Node, condition: Option<&Condition>) -> ListRow {
     let role = if node.is_leader() { "leader".to_owned() } else { node.role().to_string() };
-    let resources = node.description.as_ref().and_then(|it| it.resources.clone()).unwrap_or_default();
+    let resources = node.description.as_ref().and_then(|description| description.resources.clone()).unwrap_or_default();
     let cpus = resources.nano_cpus.unwrap_or(0) as f64 / 1e9;
     let memory = binary_size(resources.memory_bytes.unwrap_or(0) as f64);
     let mut row = ListRow {
@@ -361,7 +361,7 @@ fn node_row(node: &Node, condition: Option<&Condition>) -> ListRow {
     row
 }
 
-/// Sets the figures of the whole machine.
+/// Sets the metrics of the whole machine.
 fn set_machine(row: &mut ListRow, past: &NodeHistory) {
     row.trends = Trends::of_history(&past.cpu, &past.memory, &past.received, &past.sent);
     row.cpu = row.trends.cpu.current().map(f64::from);

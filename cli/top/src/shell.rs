@@ -44,7 +44,7 @@ pub(crate) enum Error {
 pub(crate) async fn run(config: &Config, target: &ShellTarget) -> Result<(), Error> {
     let _modes = SavedModes::new()?;
     writeln!(io::stdout(), "Shell in {}. `exit` returns to skep top.", target.name)?;
-    let mut child = Command::new(&config.program)
+    let mut child = Command::new(&config.binary)
         .args(&config.node_flags)
         .args(["--color=never", "exec", "--interactive", "--tty", "--", &target.container, "sh", "-c", SCRIPT])
         .stderr(Stdio::piped())

@@ -14,13 +14,13 @@ use crate::{Budget, Overrun, poll_aside};
 const MAX_BYTES: usize = 256 << 20;
 /// Requests at a time. Most take milliseconds.
 const REQUESTS: usize = 4;
-/// The processor time of a request: several times that of the largest stack.
+/// The CPU time of a request: several times that of the largest stack.
 const REQUEST_TIME: Duration = Duration::from_secs(20);
 /// How long a request waits for its turn: longer than a call waits for a leader.
 const REQUEST_WAIT: Duration = Duration::from_secs(60);
 /// Builds at a time.
 const BUILDS: usize = 2;
-/// The daemon's processor time for a build, without its commands: enough to unpack, hash and copy several gigabytes.
+/// The daemon's CPU time for a build, without its commands: enough to unpack, hash and copy several gigabytes.
 const BUILD_TIME: Duration = Duration::from_secs(120);
 /// How long a build waits for its turn: the other images of a project are before it.
 const BUILD_WAIT: Duration = Duration::from_hours(2);

@@ -1,7 +1,7 @@
-//! Limits the processor time and the memory of work for a client, and keeps that work off the threads of the async
+//! Limits the CPU time and the memory of work for a client, and keeps that work off the threads of the async
 //! runtime.
 //!
-//! Costs are measured: the kernel counts the time of a thread, and the program's allocator reports each block to
+//! Costs are measured: the kernel counts the time of a thread, and the global allocator reports each block to
 //! [`count`]. So code does not need to know what it costs. A loop over foreign input only calls [`checkpoint`] or
 //! [`check`], where the work can end. Outside of a [`Budget`], these do nothing. A future also ends whenever it waits.
 #![forbid(unsafe_code)]
@@ -35,8 +35,8 @@ type Permits = (OwnedSemaphorePermit, SemaphorePermit<'static>);
 /// Why work has ended early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Overrun {
-    /// The limit of processor time.
-    #[error("the work exceeds its budget of {} s of processor time; make the input smaller or simpler", .0.as_secs())]
+    /// The limit of CPU time.
+    #[error("the work exceeds its budget of {} s of CPU time; make the input smaller or simpler", .0.as_secs())]
     Time(Duration),
     /// The limit of memory, in bytes.
     #[error("the work exceeds its budget of {} MiB of memory; make the input smaller or simpler", .0 >> 20)]

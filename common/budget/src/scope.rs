@@ -20,7 +20,7 @@ thread_local! {
 struct Charging {
     budget: Budget,
     flushed_at: Instant,
-    /// The processor time of the thread at that moment.
+    /// The CPU time of the thread at that moment.
     clock: Duration,
 }
 

@@ -37,7 +37,7 @@ pub use label::{Definition, InvalidLabel, Label, Labels, Object};
 pub use scaling::{Autoscaling, LoadGoals, ReplicaRange};
 pub use schedule::{Cron, Schedule, Timetable, Zone};
 pub use settings::{ContainerSettings, Permission, ServiceSettings, TaskSettings};
-pub use socket::{PROGRAM_PATH, SOCKET_PATH, SocketRights};
+pub use socket::{BINARY_PATH, SOCKET_PATH, SocketRights};
 pub use table::*;
 pub use value::{
     CpuSet, Device, DrainOrder, Failover, ImageDelay, Invalid, Missed, Namespace, Overlap, Period, ReadinessTimeout,

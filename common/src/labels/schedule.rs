@@ -1,6 +1,6 @@
 //! Schedules of jobs and backups.
 //!
-//! The time zones are part of the program, so that all managers come to the same result.
+//! The time zones are part of the binary, so that all managers come to the same result.
 
 use derive_more::Display;
 use jiff::tz::{TimeZone, TimeZoneDatabase};

@@ -85,9 +85,9 @@ pub struct ContainerSettings {
     pub ipc: Option<Namespace>,
     /// The size of `/dev/shm`.
     pub shm_size: Option<Size>,
-    /// The processors that the container may use.
+    /// The CPUs that the container may use.
     pub cpuset_cpus: Option<CpuSet>,
-    /// The weight for processor time.
+    /// The weight for CPU time.
     pub cpu_shares: Option<u64>,
 }
 

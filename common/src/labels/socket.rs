@@ -5,8 +5,8 @@ use super::value::{Invalid, Value, expected};
 /// Where a container has its socket: where clients of the Engine API look first.
 pub const SOCKET_PATH: &str = "/var/run/docker.sock";
 
-/// Where a container has the node's program.
-pub const PROGRAM_PATH: &str = "/skep";
+/// Where a container has the node's binary.
+pub const BINARY_PATH: &str = "/skep";
 
 /// What a socket allows besides viewing. There is no role `admin`: it would give the whole swarm to the task's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

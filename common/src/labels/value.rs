@@ -198,7 +198,7 @@ pub(super) fn alternatives(words: &[impl Display]) -> String {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Size(pub i64);
 
-/// A set of processors in the kernel's syntax.
+/// A set of CPUs in the kernel's syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CpuSet(pub String);
 

@@ -1,7 +1,7 @@
 //! The Docker Engine API, which the `docker` command, its SDKs and `skep` use.
 //!
 //! [`routes`] has the table of all routes. Each other module has the handlers of one resource. Handlers call the
-//! container engine and the image store directly, and the daemon through the traits in [`facilities`]. [`convert`]
+//! container engine and the image store directly, and the daemon through the traits in [`backends`]. [`convert`]
 //! converts between the API's objects and the cluster's messages. The daemon mounts [`routes`] in an [`Api`], and
 //! passes it to [`serve`].
 //!
@@ -12,10 +12,10 @@
 //! 2. The route's row names a right and a kind of object. The object is resolved among those that the caller sees, and
 //!    the request goes on with its id (`daemon/api/src/access/limited.rs`).
 //! 3. Each call of a handler to the cluster API carries the rights. Answers are filtered by their type
-//!    (`manager/plan/src/access/visible.rs`).
-//! 4. The leader checks the objects of a command just before it proposes them (`manager/plan/src/access/actions.rs`),
-//!    against the allow-list (`manager/plan/src/access/fields.rs`). A deployment keeps its author's rights, and each
-//!    step is checked when it is taken. `manager/plan/src/access/admission.rs` adds the quotas, and marks the stack as
+//!    (`manager/admission/src/access/visible.rs`).
+//! 4. The leader checks the objects of a command just before it proposes them (`manager/admission/src/access/actions.rs`),
+//!    against the allow-list (`manager/admission/src/access/fields.rs`). A deployment keeps its author's rights, and each
+//!    step is checked when it is taken. `manager/admission/src/access/admission.rs` adds the quotas, and marks the stack as
 //!    one of tokens. Nodes get that mark with its tasks.
 //! 5. The manager adds an entry to the replicated audit log (`daemon/api/src/access/audit.rs`).
 #![forbid(unsafe_code)]
@@ -27,7 +27,7 @@ mod containers;
 pub mod convert;
 mod errors;
 mod events;
-pub mod facilities;
+pub mod backends;
 mod forward;
 mod images;
 mod networks;
@@ -52,9 +52,9 @@ pub use protocol::caller::ClientOrigin;
 pub use protocol::negotiate::{ApiVersion, MAX_VERSION, MIN_VERSION};
 pub use serve::{Api, serve, serve_metrics};
 pub use skep_model::history::{History, HistoryQuery, Series};
-pub use skep_model::program::{ManagerFacts, ProgramFacts, ProgramVersion};
-pub use skep_plan::access::Permit;
+pub use skep_model::binary::{ManagerFacts, BinaryFacts, BinaryVersion};
+pub use skep_admission::access::Permit;
 pub use swarm::state::Swarm;
-pub use system::figures::Figures;
-pub use system::program::Program;
+pub use system::metrics::MetricsState;
+pub use system::binary::Binary;
 pub use system::usage::UsageHistory;

@@ -25,7 +25,7 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 use tracing::Instrument;
 
-use super::facilities::OtherNodes;
+use super::backends::OtherNodes;
 use super::forward;
 use crate::access::connection::{Closable, ConnectionHandle};
 use crate::access::gate::Gate;
@@ -38,7 +38,7 @@ use crate::routes::route::{Forwarding, Route};
 use crate::routes::target::Target;
 use crate::routes::{self, Routes};
 use crate::system::unsupported;
-use crate::{ApiError, ApiVersion, Figures};
+use crate::{ApiError, ApiVersion, MetricsState};
 
 /// How long running requests may continue when the daemon stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -125,8 +125,8 @@ impl Api {
 }
 
 /// Serves only `/metrics`, to everybody, until the future is dropped. Each connection has one request.
-pub async fn serve_metrics(figures: Figures, mut listener: tokio::net::TcpListener) {
-    let (service, mut scrapes) = (TowerToHyperService::new(routes::metrics(figures)), tokio::task::JoinSet::new());
+pub async fn serve_metrics(metrics: MetricsState, mut listener: tokio::net::TcpListener) {
+    let (service, mut scrapes) = (TowerToHyperService::new(routes::public_metrics(metrics)), tokio::task::JoinSet::new());
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(SCRAPE_HEAD_TIMEOUT).max_buf_size(8 << 10).keep_alive(false);
     loop {
@@ -269,7 +269,7 @@ async fn authorised(
     if let Some(gate) = &api.gate {
         return Ok(Box::pin(gate.answer(router, &api.lists, connection, target, request)).await);
     }
-    let name = connection.origin.administrator().ok_or_else(skep_plan::access::Denial::administration)?;
+    let name = connection.origin.administrator().ok_or_else(skep_admission::access::Denial::administration)?;
     request.extensions_mut().insert(Caller::administrator(name));
     // A manager may have forwarded the query of a token, and its filters can be expensive.
     static THREADS: Semaphore = Semaphore::const_new(QUERY_THREADS);

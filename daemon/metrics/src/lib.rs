@@ -1,4 +1,4 @@
-//! The figures of a node: what its machine, containers and router do, now and during the last 30 days.
+//! The metrics of a node: what its machine, containers and router do, now and during the last 30 days.
 //!
 //! [`Meter`] reads the counters every ten seconds for the history, and again for each request of Prometheus. `reading`
 //! is the edge to the kernel. `history` turns two readings into rates, and stores them. `prometheus` gives them their
@@ -12,5 +12,5 @@ mod reading;
 
 pub use history::window::{QueryError, Window};
 pub use meter::{Error, Meter};
-pub use prometheus::{CONTENT_TYPE, ManagerFigures, NodeIdentity};
+pub use prometheus::{CONTENT_TYPE, ManagerMetrics, NodeIdentity};
 pub use reading::ContainerReading;

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::history::file::{HistoryFile, INTERVAL};
 use crate::history::rates::{self, Counters};
 use crate::history::window::Window;
-use crate::prometheus::{self, ManagerFigures, NodeFigures, NodeIdentity};
+use crate::prometheus::{self, ManagerMetrics, NodeMetrics, NodeIdentity};
 use crate::reading::{self, ContainerReading, MachineReading};
 
 /// Rates over a shorter time are mostly noise.
@@ -29,10 +29,10 @@ const TIMEOUT: Duration = Duration::from_secs(9);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A disk hangs, or the node is overloaded.
-    #[error("the figures of this node were not read within {} s; check its disks", TIMEOUT.as_secs())]
+    #[error("the metrics of this node were not read within {} s; check its disks", TIMEOUT.as_secs())]
     Timeout,
-    /// A defect of this program.
-    #[error("the figures of this node can't be computed; this is a bug, please report it")]
+    /// A defect of this binary.
+    #[error("the metrics of this node can't be computed; this is a bug, please report it")]
     Defect,
 }
 
@@ -84,7 +84,7 @@ impl Meter {
         }
     }
 
-    /// The figures of this node, without its id and name. `service`: the name of the only service; empty: all.
+    /// The metrics of this node, without its id and name. `service`: the name of the only service; empty: all.
     ///
     /// # Errors
     /// The disk does not answer.
@@ -93,14 +93,14 @@ impl Meter {
         self.blocking(move || window.history(&file, &service)).await
     }
 
-    /// All current figures, in the format [`crate::CONTENT_TYPE`].
+    /// All current metrics, in the format [`crate::CONTENT_TYPE`].
     ///
     /// # Errors
     /// A disk does not answer.
-    pub async fn prometheus(&self, node: NodeIdentity, manager: Option<ManagerFigures>) -> Result<String, Error> {
+    pub async fn prometheus(&self, node: NodeIdentity, manager: Option<ManagerMetrics>) -> Result<String, Error> {
         let driver = self.engine.network().driver();
         let (containers, queries) = tokio::join!(timeout(TIMEOUT, reading::containers(&self.engine)), driver.queries());
-        let figures = NodeFigures {
+        let metrics = NodeMetrics {
             node,
             now: now(),
             data_dir: self.data_dir.clone(),
@@ -110,13 +110,13 @@ impl Meter {
                 .containers()
                 .list()
                 .iter()
-                .filter(|it| !it.run_state.phase.is_running())
+                .filter(|container| !container.run_state.phase.is_running())
                 .count(),
             network: Arc::clone(&driver.status().borrow()),
             queries,
             traffic: self.traffic.read(),
         };
-        self.blocking(move || prometheus::text(&figures, manager.as_ref())).await?.map_err(|_| Error::Defect)
+        self.blocking(move || prometheus::text(&metrics, manager.as_ref())).await?.map_err(|_| Error::Defect)
     }
 
     async fn blocking<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
@@ -132,7 +132,7 @@ fn now() -> UnixTime {
     SystemTime::now().into()
 }
 
-/// All nodes measure at the same multiples of the interval, so that their figures can be added.
+/// All nodes measure at the same multiples of the interval, so that their metrics can be added.
 fn until_next_period() -> Duration {
     let (interval, since_epoch) = (Duration::from_secs(INTERVAL.into()), now().since(UnixTime::EPOCH));
     interval - Duration::new(since_epoch.as_secs() % interval.as_secs(), since_epoch.subsec_nanos())

@@ -9,18 +9,18 @@ use skep_common::labels::BackupPlan;
 use skep_model::recovery::{RecoveredCopy, RecoveryPlan, RecoveryRequest, RepositoryAccess};
 use skep_model::volume::{BackupProgress, BackupRequest, RestoredVolume, Snapshot};
 use skep_plan::moves::recovery::{CandidateCopy, CopySource, LostVolumes, Recovery, RepositoryContent};
-use skep_plan::{moves, swarm_backups};
-use skep_proto::formats::SWARM_BACKUPS;
+use skep_plan::moves;
 use skep_proto::time::timestamp_ns;
 use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{MovePhase, MoveVolumeRequest, Node, Volume};
 use skep_state::State;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use skep_domain::volumes::swarm_backups;
 
 use super::coordinator::{Coordinator, format_time, given_target};
 use super::requests::{self, is_same_target, swarm_target};
-use crate::facilities::in_process;
+use crate::backends::in_process;
 
 /// How long a repository may take to list its snapshots.
 const LIST_TIMEOUT: Duration = Duration::from_mins(2);
@@ -36,9 +36,6 @@ impl Coordinator {
         progress: &watch::Sender<BackupProgress>,
     ) -> Result<RecoveryPlan, ApiError> {
         let state = self.state().await?;
-        if !state.knows(SWARM_BACKUPS) {
-            return Err(ApiError::conflict("an upgrade is not complete: some managers do not know recoveries"));
-        }
         let to = (!request.node.is_empty()).then(|| state.find_node(&request.node)).transpose();
         let to = to.map_err(|_| ApiError::not_found(format!("{} is not the name or id of one node", request.node)))?;
         let lost = LostVolumes::of(&state, name).map_err(ApiError::conflict)?;
@@ -65,7 +62,7 @@ impl Coordinator {
         }
         let node = &recovery.node;
         // A restore prepares the place of the empty volumes, too.
-        let (empty, others): (Vec<_>, Vec<_>) = recovery.copies.iter().partition(|it| it.1.source == CopySource::Empty);
+        let (empty, others): (Vec<_>, Vec<_>) = recovery.copies.iter().partition(|copy| copy.1.source == CopySource::Empty);
         for (name, copy) in others.into_iter().chain(empty) {
             match &copy.source {
                 CopySource::Backup { target, snapshot, .. } => {
@@ -96,7 +93,7 @@ impl Coordinator {
             // The API has limited the answer of another node.
             axum::body::to_bytes(answer, usize::MAX).await.map_err(ApiError::internal)
         };
-        let late = |_| Err(ApiError::unavailable(format!("{} does not answer", access.target)));
+        let late = |_| Err(ApiError::unavailable(format!("{} is unreachable", access.target)));
         let answer = tokio::time::timeout(LIST_TIMEOUT, read).await.unwrap_or_else(late);
         let answer =
             answer.map_err(|error| ApiError::new(error.status, format!("node {}: {}", node.name(), error.message)))?;

@@ -81,8 +81,8 @@ pub struct Config {
     pub manage_firewall: bool,
     /// Whether the secrets of tasks and the keys of the router are stored for a reboot without managers.
     pub keep_secrets: bool,
-    /// The program that runs when this node has taken the floating address.
-    pub floating_address_hook: Option<PathBuf>,
+    /// The program that runs when this node has taken the floating IP.
+    pub floating_ip_hook: Option<PathBuf>,
     /// Settings of bridge networks.
     pub networks: NetworkSettings,
     /// DNS settings of containers.
@@ -99,7 +99,7 @@ pub struct Config {
     pub labels: Vec<String>,
     /// The permissions that services may have on this node.
     pub allow_services: Vec<Permission>,
-    /// Whether managers and clients of the API may replace the program of this node.
+    /// Whether managers and clients of the API may replace the binary of this node.
     pub allow_upgrade: bool,
     /// The directory below which the socket and the volumes have Docker's paths too. `None`: nowhere.
     pub docker_paths: Option<PathBuf>,
@@ -213,7 +213,7 @@ impl Config {
             ("balancer", self.balancing != other.balancing),
             ("manage-firewall", self.manage_firewall != other.manage_firewall),
             ("keep-secrets", self.keep_secrets != other.keep_secrets),
-            ("floating-address-hook", self.floating_address_hook != other.floating_address_hook),
+            ("floating-address-hook", self.floating_ip_hook != other.floating_ip_hook),
             ("default-address-pools", self.networks.pools != other.networks.pools),
             ("default-network-opts", self.networks.options != other.networks.options),
             ("bip", self.networks.default_gateway != other.networks.default_gateway),

@@ -1,8 +1,9 @@
-//! The version of the files in the data directory. A program that does not know it must not change them.
+//! The version of the files in the data directory. A binary that does not know it must not change them.
 
 use std::path::{Path, PathBuf};
 
 use skep_common::file::replace_durably;
+use skep_proto::formats::{OLDEST_COMMIT, OLDEST_DISK};
 
 use super::ENGINE_ID;
 
@@ -12,20 +13,20 @@ const FILE: &str = "disk-version";
 /// Why the data directory can't be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// A later program has written the directory.
+    /// A later version has written the directory.
     #[error(
-        "{dir} was written by a newer version of Skep (disk version {found}, and this program knows {known}); start that \
+        "{dir} was written by a newer version of Skep (disk version {found}, and this binary knows {known}); start that \
          version again"
     )]
     Newer { dir: PathBuf, found: u32, known: u32 },
-    /// The directory has data, but no version.
+    /// The directory has data of a version that is not read any more, or data without a version.
     #[error(
-        "{dir} has no file disk-version, so its data is too old for this program, and was not changed; run Skep of \
-         commit 17684ca1 on all nodes first, or use an empty data directory"
+        "{dir} was not changed: its data is older than disk version {OLDEST_DISK}, which this version of Skep needs; \
+         upgrade all nodes to Skep of commit {OLDEST_COMMIT} first, or use an empty data directory"
     )]
     Older { dir: PathBuf },
     /// The file contains no number.
-    #[error("{path} is damaged; write 1 into it, and start the newest version of Skep that has run on this node")]
+    #[error("{path} is damaged; write {OLDEST_DISK} into it, and start the newest version of Skep that has run on this node")]
     Damaged { path: PathBuf },
     /// The file can't be read or written.
     #[error("{path} can't be used")]
@@ -36,30 +37,24 @@ pub(crate) enum Error {
     },
 }
 
-/// Checks and updates the version of a data directory. `known`: the version of this program.
+/// Checks and updates the version of a data directory. `known`: the version of this binary.
 pub(crate) fn check(dir: &Path, known: u32) -> Result<(), Error> {
     let path = dir.join(FILE);
     let io = |source| Error::Io { path: path.clone(), source };
+    let write = || replace_durably(&path, format!("{known}\n").as_bytes()).map_err(io);
     let found = match std::fs::read(&path) {
         Ok(text) => String::from_utf8_lossy(&text).trim().parse().map_err(|_| Error::Damaged { path: path.clone() })?,
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(io(error)),
-        Err(_) if dir.join(ENGINE_ID).exists() => return Err(Error::Older { dir: dir.to_owned() }),
-        Err(_) => 0,
+        Err(_) if dir.join(ENGINE_ID).exists() => 0,
+        Err(_) => return write(),
     };
+    if found < OLDEST_DISK {
+        return Err(Error::Older { dir: dir.to_owned() });
+    }
     if found > known {
         return Err(Error::Newer { dir: dir.to_owned(), found, known });
     }
-    if found < known {
-        replace_durably(&path, format!("{known}\n").as_bytes()).map_err(io)?;
-    }
-    Ok(())
-}
-
-/// Lets the earlier program start again after its Raft log was refused. Versions 1 and 2 differ only in that log, which
-/// can't be read before [`check`]: its key may be locked.
-pub(crate) fn reset_to_first(dir: &Path) -> Result<(), Error> {
-    let path = dir.join(FILE);
-    replace_durably(&path, b"1\n").map_err(|source| Error::Io { path, source })
+    if found < known { write() } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -67,23 +62,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_without_a_version_is_refused_and_not_changed() -> anyhow::Result<()> {
+    fn old_data_is_refused_and_not_changed() -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
         std::fs::write(dir.path().join(ENGINE_ID), "id")?;
         assert!(matches!(check(dir.path(), 2), Err(Error::Older { .. })));
         assert_eq!(std::fs::read_dir(dir.path())?.count(), 1);
         std::fs::write(dir.path().join(FILE), "1")?;
-        Ok(check(dir.path(), 2)?)
+        assert!(matches!(check(dir.path(), 2), Err(Error::Older { .. })));
+        assert_eq!(std::fs::read(dir.path().join(FILE))?, b"1");
+        Ok(())
     }
 
     #[test]
-    fn an_older_program_does_not_use_a_newer_directory() -> anyhow::Result<()> {
+    fn an_older_binary_does_not_use_a_newer_directory() -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
-        for (known, is_accepted) in [(1, true), (2, true), (2, true), (1, false), (3, true)] {
+        for (known, is_accepted) in [(2, true), (3, true), (3, true), (2, false), (4, true)] {
             assert_eq!(check(dir.path(), known).is_ok(), is_accepted, "{known}");
         }
-        reset_to_first(dir.path())?;
-        check(dir.path(), 1)?;
         std::fs::write(dir.path().join(FILE), "")?;
         assert!(matches!(check(dir.path(), 3), Err(Error::Damaged { .. })));
         Ok(())

@@ -31,7 +31,7 @@ const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 const HANDSHAKES: ConnectionLimits = ConnectionLimits { total: 1024, per_address: 256 };
 /// The limits of connections that wait for their handshake. After a failure of the network, all nodes connect at once.
 const WAITING: ConnectionLimits = ConnectionLimits { total: 4096, per_address: 256 };
-/// So many addresses begin a handshake at a time. Thousands would share the processors until all have reached their
+/// So many addresses begin a handshake at a time. Thousands would share the CPUs until all have reached their
 /// deadlines.
 const TURNS: usize = 32;
 /// A handshake that takes longer no longer keeps others waiting.
@@ -150,7 +150,7 @@ async fn admit<'a>(
     let mut pause = PAUSE_MIN;
     while !handshakes.has(address) {
         // A client that has given up would use a turn for nothing.
-        if tcp.ready(Interest::READABLE).now_or_never().is_some_and(|ready| ready.is_ok_and(|it| it.is_read_closed())) {
+        if tcp.ready(Interest::READABLE).now_or_never().is_some_and(|ready| ready.is_ok_and(|readiness| readiness.is_read_closed())) {
             return None;
         }
         if let Ok(turn) = turns.try_acquire() {

@@ -38,11 +38,11 @@ impl Lab {
         Init::read(&self.layout.daemon_file(node)).or_else(|| machine::find(is_it).into_iter().next())
     }
 
-    /// Sets the `skep` program that a node's daemon runs from its next start on.
-    pub fn set_program(&mut self, node: &str, program: &Path) -> Result<()> {
+    /// Sets the `skep` binary that a node's daemon runs from its next start on.
+    pub fn set_binary(&mut self, node: &str, binary: &Path) -> Result<()> {
         self.known_node(node)?;
-        let program = program.canonicalize().with_context(|| format!("{} does not exist", program.display()))?;
-        self.record.programs.insert(node.to_owned(), program);
+        let binary = binary.canonicalize().with_context(|| format!("{} does not exist", binary.display()))?;
+        self.record.binaries.insert(node.to_owned(), binary);
         self.remember()
     }
 
@@ -57,9 +57,9 @@ impl Lab {
         self.wait_for_daemon(node, &mut StepPrinter::new(&mut |_| {}))
     }
 
-    /// The program that a node's daemon runs.
-    fn program(&self, node: &str) -> &Path {
-        self.record.programs.get(node).unwrap_or(&self.record.exe)
+    /// The binary that a node's daemon runs.
+    fn binary(&self, node: &str) -> &Path {
+        self.record.binaries.get(node).unwrap_or(&self.record.exe)
     }
 
     /// Starts a node's daemon. It need not answer yet.
@@ -88,7 +88,7 @@ impl Lab {
         // The flag for the lab's socket would replace the TCP addresses in the setting `hosts`.
         let settings = fs::read_to_string(&config)?;
         let hosts = settings.lines().filter(|line| line.starts_with("hosts")).flat_map(|line| line.split('"'));
-        let mut child = init.daemon_command(&self.record.exe, &self.program(node).to_string_lossy());
+        let mut child = init.daemon_command(&self.record.exe, &self.binary(node).to_string_lossy());
         child
             .arg("daemon")
             .args(["--config".as_ref(), config.as_os_str()])

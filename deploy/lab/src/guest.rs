@@ -30,8 +30,8 @@ pub const GUEST: &str = "lab-guest";
 pub(crate) const PORT: u16 = 4000;
 /// The machine's address on that link, as the emulator gives it.
 pub(crate) const ADDRESS: &str = "10.0.2.15";
-/// Where this program is in the machine.
-pub(crate) const PROGRAM: &str = "/usr/bin/skep";
+/// Where this binary is in the machine.
+pub(crate) const BINARY: &str = "/usr/bin/skep";
 /// Where the daemon listens in the machine.
 const SOCKET: &str = "/run/skep/skep.sock";
 /// The daemon's log: the second serial port.
@@ -118,7 +118,7 @@ fn boot(hostname: &str, address: &str, now: i64) -> Result<()> {
         fs::create_dir_all("/var/lib/skep")?;
         mount("/dev/vda", "/var/lib/skep", "ext4", MountFlags::empty(), None).context("mount the disk")?;
     }
-    Command::new(PROGRAM).args([GUEST, "agent"]).stdin(Stdio::null()).spawn().context("start the agent")?;
+    Command::new(BINARY).args([GUEST, "agent"]).stdin(Stdio::null()).spawn().context("start the agent")?;
     loop {
         // Process 1 becomes the parent of processes whose own parent has ended.
         if rustix::process::wait(WaitOptions::empty()).is_err() {
@@ -159,7 +159,7 @@ fn start_daemon() -> Result<Child> {
     settings.make_raw();
     rustix::termios::tcsetattr(&log, rustix::termios::OptionalActions::Now, &settings)?;
     let arguments = fs::read_to_string(DAEMON)?;
-    let mut daemon = Command::new(PROGRAM);
+    let mut daemon = Command::new(BINARY);
     daemon.arg("daemon").args(arguments.lines()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     daemon.spawn().context("start the daemon")
 }
@@ -249,7 +249,7 @@ fn connect(ask: &AgentRequest) -> Result<TcpStream> {
         stream.read_exact(&mut [0; GREETING.len()]).map(|()| stream)
     };
     let stream = crate::poll(BOOT_TIMEOUT, Duration::from_millis(50), greeted).ok();
-    let mut stream = stream.context("the virtual machine does not answer")?;
+    let mut stream = stream.context("the virtual machine is unreachable")?;
     stream.set_read_timeout(None)?;
     stream.write_all(format!("{}\n", serde_json::to_string(ask)?).as_bytes())?;
     Ok(stream)

@@ -92,9 +92,9 @@ struct Record {
     /// The nodes are virtual machines.
     #[serde(default)]
     virtual_machines: bool,
-    /// Programs that replace `exe`, by node.
-    #[serde(default)]
-    programs: BTreeMap<String, PathBuf>,
+    /// Binaries that replace `exe`, by node.
+    #[serde(default, rename = "programs")]
+    binaries: BTreeMap<String, PathBuf>,
     /// The nodes that are behind 1:1 NAT.
     #[serde(default)]
     behind_nat: BTreeSet<String>,
@@ -110,7 +110,7 @@ pub struct Lab {
 impl Lab {
     /// Creates a lab, or adds the missing parts to an existing lab of the same size. After a failure, the created parts
     /// and their logs stay. `say` receives a line for each repair, and for each step if the machine is slow. `exe`: the
-    /// `skep` program that the nodes run.
+    /// `skep` binary that the nodes run.
     pub fn up(plan: &Plan, exe: &Path, say: &mut dyn FnMut(&str)) -> Result<Self> {
         Self::up_behind_nat(plan, &BTreeSet::new(), exe, say)
     }
@@ -154,7 +154,7 @@ impl Lab {
             swarm_made: false,
             disk: plan.disk,
             virtual_machines: plan.virtual_machines,
-            programs: BTreeMap::new(),
+            binaries: BTreeMap::new(),
             behind_nat: behind_nat.clone(),
         };
         let mut lab = Self { layout, record };
@@ -338,7 +338,7 @@ impl Lab {
         bail!("on {node}: skep {}: {}{text}", args.join(" "), String::from_utf8_lossy(&output.stderr))
     }
 
-    /// A command that will run on a machine, told where the node's daemon is. It finds this program as `skep`. Next to
+    /// A command that will run on a machine, told where the node's daemon is. It finds this binary as `skep`. Next to
     /// a virtual machine, Docker's clients run in the node's namespaces on the host, and read the host's files as in
     /// other labs.
     pub fn exec(&self, machine: &str, program: &str) -> Result<Command> {

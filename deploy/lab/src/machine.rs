@@ -3,7 +3,7 @@
 //! When that process is killed, the kernel ends everything that ran on the machine, with its namespaces, links and
 //! mounts. Entering a machine is joining those namespaces.
 //!
-//! [`init_main`] and [`enter_main`] are entry points of helper processes: the `skep` program runs itself with them
+//! [`init_main`] and [`enter_main`] are entry points of helper processes: the `skep` binary runs itself with them
 //! before it starts any thread, because namespaces belong to threads.
 
 use std::io::Write;
@@ -98,7 +98,7 @@ impl Init {
         command
     }
 
-    /// Like `command`, for a daemon. It gets a session of its own: kernels divide processor time between sessions, and
+    /// Like `command`, for a daemon. It gets a session of its own: kernels divide CPU time between sessions, and
     /// a node has the share that a machine of its own would have.
     pub fn daemon_command(&self, exe: &Path, program: &str) -> Command {
         let mut command = Command::new(exe);

@@ -21,7 +21,7 @@ pub struct NodeStatus {
     pub address: String,
     /// The node's role in its swarm.
     pub role: SwarmRole,
-    /// How much of the node works.
+    /// The state of its machine and daemon.
     pub state: MachineState,
     /// Engine API.
     pub socket: PathBuf,
@@ -43,7 +43,7 @@ pub enum SwarmRole {
     Unknown,
 }
 
-/// How much of a node works.
+/// The state of a node's machine and daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MachineState {

@@ -1,4 +1,4 @@
-//! Slow daemons, as on a machine that is busy with something else: a limit of processor time, and pauses.
+//! Slow daemons, as on a machine that is busy with something else: a limit of CPU time, and pauses.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ const MIN_QUOTA: f64 = 1_000.0;
 const PERIOD: f64 = 100_000.0;
 
 impl Lab {
-    /// Limits a node's daemon to this share of one processor (0.01: one percent) until it is started again; `None`:
+    /// Limits a node's daemon to this share of one CPU (0.01: one percent) until it is started again; `None`:
     /// ends the limit. Its containers are not limited.
     ///
     /// # Errors
@@ -25,7 +25,7 @@ impl Lab {
         self.known_node(node)?;
         ensure!(!self.record.virtual_machines, "{node} is a virtual machine: its daemon can't be limited from here");
         if let Some(share) = share {
-            ensure!((0.001..=64.0).contains(&share), "a daemon gets from 0.1 % of a processor to 64 processors");
+            ensure!((0.001..=64.0).contains(&share), "a daemon gets from 0.1 % of a CPU to 64 CPUs");
         }
         let pid = self.daemon_pid(node).with_context(|| format!("the daemon of {node} is down"))?;
         let (group, unified) = group(&self.layout.daemon_cgroup(node))?;

@@ -14,7 +14,7 @@ use rtnetlink::AddressMessageBuilder;
 use skep_guest::{Kernel, Tree};
 use skep_net_kernel::rtnl;
 
-use crate::guest::{ADDRESS, GUEST, PORT, PROGRAM};
+use crate::guest::{ADDRESS, GUEST, PORT, BINARY};
 use crate::layout::{Layout, PREFIX};
 use crate::machine::Init;
 use crate::switch::{self, INTERFACE};
@@ -63,7 +63,6 @@ const MODULES: &[&str] = &[
     "nft_chain_nat",
     "nft_masq",
     "nft_redir",
-    "nft_connlimit",
     "nft_numgen",
     "nft_hash",
     "nft_log",
@@ -85,12 +84,12 @@ const MODULES: &[&str] = &[
 /// Creates the boot files that all machines of a lab share.
 pub(crate) fn prepare(layout: &Layout, exe: &Path, outside: Ipv4Addr, say: &mut dyn FnMut(&str)) -> Result<()> {
     let kernel = kernel(exe, say)?;
-    say("making the machines' file system from this program and the kernel's modules");
+    say("making the machines' file system from this binary and the kernel's modules");
     let mut tree = Tree::with_busybox()?;
-    tree.file(Path::new(PROGRAM), program(exe, layout)?);
-    tree.link(Path::new("/init"), PROGRAM);
+    tree.file(Path::new(BINARY), stripped_binary(exe, layout)?);
+    tree.link(Path::new("/init"), BINARY);
     // For scripts: `skep` has the same commands.
-    tree.link(Path::new("/usr/bin/docker"), PROGRAM);
+    tree.link(Path::new("/usr/bin/docker"), BINARY);
     for tool in ["tc", "ip", "mkfs.btrfs"] {
         if let Some(path) = find(tool) {
             tree.program_at(&path, &Path::new("/usr/bin").join(tool))?;
@@ -118,9 +117,9 @@ fn accelerator_file(layout: &Layout) -> PathBuf {
     layout.state_dir().join("accelerator")
 }
 
-/// This program, stripped of debug information if possible.
-fn program(exe: &Path, layout: &Layout) -> Result<Vec<u8>> {
-    let small = layout.state_dir().join("program");
+/// This binary, stripped of debug information if possible.
+fn stripped_binary(exe: &Path, layout: &Layout) -> Result<Vec<u8>> {
+    let small = layout.state_dir().join("binary");
     fs::create_dir_all(layout.state_dir())?;
     let stripped = Command::new("strip").arg("-o").args([&small, exe]).stderr(Stdio::null()).status();
     let from = if stripped.is_ok_and(|status| status.success()) { &small } else { exe };
@@ -131,7 +130,7 @@ fn program(exe: &Path, layout: &Layout) -> Result<Vec<u8>> {
 
 /// Finds the kernel and the emulator. Announces and installs missing packages.
 fn kernel(exe: &Path, say: &mut dyn FnMut(&str)) -> Result<Kernel> {
-    ensure!(cfg!(target_arch = "x86_64"), "virtual machines need an x86-64 processor: leave out --vm");
+    ensure!(cfg!(target_arch = "x86_64"), "virtual machines need an x86-64 CPU: leave out --vm");
     install(
         &[(EMULATOR, "qemu-system-x86"), ("busybox", "busybox-static"), ("mkfs.ext4", "e2fsprogs"), ("tc", "iproute2")],
         say,
@@ -213,10 +212,10 @@ fn accelerator(kernel: &Kernel) -> &'static str {
     emulator.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-accel", "kvm", "-m", "256"]);
     emulator.arg("-kernel").arg(&kernel.image).args(["-append", "console=ttyS0 panic=-1", "-serial", "stdio"]);
     // Without a root file system the kernel says so and panics, which ends the emulator.
-    let works = output(emulator, PROBE_TIMEOUT).is_ok_and(|output| {
+    let is_usable = output(emulator, PROBE_TIMEOUT).is_ok_and(|output| {
         output.status.success() && String::from_utf8_lossy(&output.stdout).contains("Kernel panic")
     });
-    if works { "kvm" } else { EMULATION }
+    if is_usable { "kvm" } else { EMULATION }
 }
 
 impl Lab {
@@ -274,7 +273,7 @@ impl Lab {
 
     /// The path of a program inside the virtual machine.
     pub(crate) fn program_in_guest<'a>(&self, program: &'a str) -> &'a str {
-        if Path::new(program) == self.record.exe { PROGRAM } else { program }
+        if Path::new(program) == self.record.exe { BINARY } else { program }
     }
 }
 

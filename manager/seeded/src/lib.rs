@@ -1,7 +1,7 @@
 //! Makes a simulation repeatable: replaces the C library's `getrandom`, so that the random numbers of the standard
 //! library and Tokio come from a seed. Then hash maps and `select!` have the same order in all runs.
 //!
-//! Only for test programs.
+//! Only for test binaries.
 
 use std::cell::Cell;
 use std::ffi::{c_uint, c_void};
@@ -19,7 +19,7 @@ pub fn seed(seed: u64) {
     NEXT.set(Some(seed));
 }
 
-/// Replaces the C library's function in this test program.
+/// Replaces the C library's function in this test binary.
 ///
 /// # Safety
 /// `buffer` has room for `length` bytes.

@@ -96,7 +96,7 @@ impl Simulation {
                 self.print(show::table(*table, ClusterView::new(&self.world, &self.managers, now)))
             }
             ScriptStep::Request(request) => self.managers.handle(request, now)?,
-            ScriptStep::Load(service, percent) => _ = self.world.visitors.load.insert(service.clone(), *percent),
+            ScriptStep::Load(service, percent) => _ = self.world.clients.load.insert(service.clone(), *percent),
             ScriptStep::Visit(node) => self.world.routers.entry = Some(node.clone()),
             ScriptStep::Outage(begins) => {
                 self.world.routers.outage = begins.then_some(now);

@@ -14,7 +14,8 @@ use skep_proto::v1::{Action, Cluster, Command, Node, Role, Volume};
 use skep_state::State;
 
 use crate::force_new_cluster::sole_manager;
-use crate::raft::{self, Dialer, Raft};
+use crate::dialer::Dialer;
+use crate::raft::{self, Raft};
 use crate::{Config, Error, Manager, ca, control, raft_dialer};
 
 /// The version of the format. Newer ones are refused.
@@ -51,10 +52,10 @@ pub enum ReadError {
     Newer {
         /// The version that made the backup.
         made_by: String,
-        /// The version of this program.
+        /// The version of this binary.
         own: String,
     },
-    /// The state is too old for this program.
+    /// The state is too old for this binary.
     #[error(transparent)]
     Older(#[from] crate::outdated::OldState),
     /// The state can't be decoded.
@@ -130,7 +131,7 @@ impl Backup {
         let Some(cluster) = state.cluster() else {
             return Err(ReadError::Damaged("it contains no swarm".to_owned()));
         };
-        // Managers with this program would stop at once; see `crate::outdated`.
+        // Managers with this binary would stop at once; see `crate::outdated`.
         if cluster.wire_version > formats::WIRE {
             return Err(ReadError::Newer {
                 made_by: format!("{version} (wire {})", cluster.wire_version),
@@ -152,20 +153,20 @@ impl Backup {
         let actions = sole_manager(&self.state, &node_id, raft_id, address, control::now());
         self.apply(actions)?;
         self.apply(vec![Action::put(Cluster { restored: true, ..self.cluster()? })])?;
-        self.apply(skep_plan::volumes::after_restore(&self.state))?;
+        self.apply(skep_domain::volumes::after_restore(&self.state))?;
         Ok(self)
     }
 
-    /// Lets the manager hold the floating address alone, unless one of the former voters `answers`.
+    /// Lets the manager hold the floating IP alone, unless one of the former voters `answers`.
     ///
     /// # Errors
     /// The state refuses the change.
-    pub fn take_floating_address(
+    pub fn take_floating_ip(
         &mut self,
         manager: &NodeId,
         answers: impl Fn(&str) -> bool,
     ) -> Result<(), ChangeError> {
-        self.apply(Vec::from_iter(skep_plan::routing::with_sole_voter(&self.state, manager, answers)))
+        self.apply(Vec::from_iter(skep_domain::routing::with_sole_voter(&self.state, manager, answers)))
     }
 
     /// Suspends the backups of the swarm. `target`: the repository from which this backup was read.
@@ -174,7 +175,7 @@ impl Backup {
     /// The state refuses the change.
     pub fn suspend_backups(&mut self, target: Option<&str>) -> Result<(), ChangeError> {
         let mut cluster = self.cluster()?;
-        skep_plan::swarm_backups::after_restore(&mut cluster, target);
+        skep_domain::volumes::swarm_backups::after_restore(&mut cluster, target);
         self.apply(vec![Action::put(cluster)])
     }
 
@@ -197,7 +198,7 @@ impl Backup {
     /// The state refuses the change.
     pub fn move_volumes(&mut self, from: &NodeId, to: &NodeId) -> Result<(), ChangeError> {
         // The id of a global service's volume names its node. It ends with that node, and the new one gets its own.
-        let volumes = self.state.volumes_of_node(from).filter(|volume| !skep_plan::volumes::is_of_global(volume));
+        let volumes = self.state.volumes_of_node(from).filter(|volume| !skep_domain::volumes::is_of_global(volume));
         let moved = volumes.map(|volume| Action::put(Volume { node_id: to.to_string(), ..volume.as_ref().clone() }));
         let (from, to) = (from.as_str(), to.as_str());
         let services = self.state.services().filter(|service| service.volume_nodes.values().any(|id| id == from));

@@ -24,7 +24,7 @@ pub enum Reason {
     NodeRemoved,
     /// The caller's networks overlap with networks of the cluster, or its data path address can't be used.
     Network,
-    /// The caller's program is too old.
+    /// The caller's binary is too old.
     Version,
     /// The certificate request is invalid.
     Request,

@@ -10,7 +10,6 @@ use std::time::{Duration, SystemTime};
 
 use skep_common::Hinted;
 use skep_plan::cluster::wire_version::node_refusal;
-use skep_plan::untrusted::{self, Checked};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::certificate_authority_server::CertificateAuthority;
@@ -19,6 +18,7 @@ use skep_proto::v1::{
     Node, Role,
 };
 use tonic::{Request, Response, Status};
+use skep_admission::untrusted::{Checked, self};
 
 use super::issuer::Issuer;
 use super::reason::Reason;
@@ -67,7 +67,7 @@ pub struct NewNode {
     pub hostname: String,
     /// The subnets of the machine.
     pub networks: Vec<String>,
-    /// Where the node will receive overlay traffic. `None`: its program does not send it.
+    /// Where the node will receive overlay traffic. `None`: its binary does not send it.
     pub data_path: Option<IpAddr>,
 }
 
@@ -98,7 +98,7 @@ impl CaService {
         }
         let cluster = self.registry.cluster().await?;
         let role = check_token(&request.token, &load(&cluster)?, &cluster)?;
-        if let Some(reason) = node_refusal(request.wire_version).filter(|_| request.wire_version != 0) {
+        if let Some(reason) = node_refusal(request.wire_version) {
             return Err(Reason::Version.status(reason));
         }
         let issuer = issuer(&cluster)?;

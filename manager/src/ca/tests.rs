@@ -176,6 +176,7 @@ fn request_with(token: &str) -> IssueCertificateRequest {
         token: token.into(),
         now_ns: i64::try_from(now.as_nanos()).unwrap(),
         hostname: "web1".repeat(100),
+        wire_version: skep_proto::formats::WIRE,
         ..IssueCertificateRequest::default()
     }
 }
@@ -212,11 +213,13 @@ async fn a_node_gets_the_role_of_its_token() {
 }
 
 #[tokio::test]
-async fn a_program_that_is_too_old_gets_no_certificate() {
+async fn a_binary_that_is_too_old_gets_no_certificate() {
     let (_, service, tokens) = cluster(HOUR);
-    let wire_version = skep_proto::formats::OLDEST_WIRE - 1;
-    let request = IssueCertificateRequest { wire_version, ..request_with(&tokens.worker) };
-    assert_eq!(Reason::of(&issue(&service, request).await.unwrap_err()), Some(Reason::Version));
+    // Versions before 6 do not send theirs.
+    for wire_version in [0, skep_proto::formats::OLDEST_WIRE - 1] {
+        let request = IssueCertificateRequest { wire_version, ..request_with(&tokens.worker) };
+        assert_eq!(Reason::of(&issue(&service, request).await.unwrap_err()), Some(Reason::Version));
+    }
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ pub(super) struct AcmeTransport {
 impl AcmeTransport {
     /// `roots_pem`: the certificates to trust; empty: those of the system.
     pub(super) fn new(roots_pem: &str) -> reqwest::Result<Self> {
-        // Fails only if another part of the program has done the same.
+        // Fails only if another part of the binary has done the same.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut builder = reqwest::Client::builder().https_only(true).timeout(TIMEOUT);
         if !roots_pem.is_empty() {

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use skep_plan::conditions::{self, Consensus, Observations};
 use skep_proto::id::ServiceFailuresId;
 use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{GetRequest, HealthReport, HealthRequest, ListNodesRequest, Node, ObjectKind, ServiceFailures};
 use skep_state::FindError;
 use tonic::{Request, Status};
+use skep_health::conditions::{Consensus, Observations, self};
 
 use super::{Control, InProcess, errors};
 use crate::raft;
@@ -40,9 +40,9 @@ pub(crate) async fn get(control: &Control, request: HealthRequest) -> Result<Hea
 }
 
 async fn observe(control: &Control) -> Observations {
-    let silence = format!("none has confirmed the state within {} s", TIMEOUT.as_secs());
+    let silence = format!("no response within {} s", TIMEOUT.as_secs());
     let (consensus, nodes) = match tokio::time::timeout(TIMEOUT, ask_leader(control)).await {
-        Ok(Ok(nodes)) if control.raft.stores_entries(TIMEOUT).await => (Consensus::Working, nodes),
+        Ok(Ok(nodes)) if control.raft.stores_entries(TIMEOUT).await => (Consensus::Healthy, nodes),
         Ok(Ok(nodes)) => (Consensus::Stalled { is_disk_full: control.raft.is_disk_full() }, nodes),
         _ if control.raft.is_disk_full() => (Consensus::Stalled { is_disk_full: true }, Vec::new()),
         Ok(Err(status)) => (Consensus::Unconfirmed(status.message().to_owned()), Vec::new()),

@@ -1,14 +1,14 @@
-//! Proposes the steps of autoscaling. The daemon calls it, because the figures come from the nodes' API, which a
+//! Proposes the steps of autoscaling. The daemon calls it, because the metrics come from the nodes' API, which a
 //! manager does not know.
 
-use skep_plan::autoscaling::{self, PeriodFigures};
 use skep_proto::v1::Action;
+use skep_domain::autoscaling::{PeriodMetrics, self};
 
 use super::PROPOSE_DEADLINE;
 use crate::{Manager, store};
 
 impl Manager {
-    /// The names of the services whose figures this manager needs. Empty unless it leads.
+    /// The names of the services whose metrics this manager needs. Empty unless it leads.
     pub fn autoscaled_services(&self) -> Vec<String> {
         if !self.raft.leadership().borrow().is_self {
             return Vec::new();
@@ -16,8 +16,8 @@ impl Manager {
         autoscaling::services(&self.store.view().state).map(|service| service.name().to_owned()).collect()
     }
 
-    /// Takes the steps that these figures call for. The log refuses a step if its service has changed in the meantime.
-    pub async fn autoscale(&self, periods: &[PeriodFigures]) {
+    /// Takes the steps that these metrics call for. The log refuses a step if its service has changed in the meantime.
+    pub async fn autoscale(&self, periods: &[PeriodMetrics]) {
         let now = self.clocks().now().into();
         for service in autoscaling::plan(&self.store.view().state, periods, now) {
             let (id, step) = (service.id.clone(), service.scaling_steps.first().cloned().unwrap_or_default());

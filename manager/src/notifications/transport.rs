@@ -7,7 +7,7 @@ use http::StatusCode;
 use http::header::RETRY_AFTER;
 use reqwest::{Url, redirect};
 use skep_common::text;
-use skep_plan::notifications::outbox::DeliveryFailure;
+use skep_health::outbox::DeliveryFailure;
 
 use super::format::Payload;
 
@@ -32,7 +32,7 @@ pub(super) async fn post(url: &str, payload: Payload) -> Result<(), DeliveryFail
     }
     let seconds = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
     Err(DeliveryFailure {
-        error: format!("it has answered with {status}"),
+        error: format!("it responded with {status}"),
         retry_after: Duration::from_secs(seconds.unwrap_or(0)),
         is_final: matches!(
             status,
@@ -42,7 +42,7 @@ pub(super) async fn post(url: &str, payload: Payload) -> Result<(), DeliveryFail
 }
 
 async fn request(url: &Url, Payload { headers, body }: Payload) -> reqwest::Result<reqwest::Response> {
-    // Fails only if another part of the program has done the same.
+    // Fails only if another part of the binary has done the same.
     let _ = rustls::crypto::ring::default_provider().install_default();
     // A redirect would let the target choose where the manager connects to.
     let mut client = reqwest::Client::builder().user_agent("skep").timeout(TIMEOUT).redirect(redirect::Policy::none());
@@ -56,11 +56,11 @@ async fn request(url: &Url, Payload { headers, body }: Payload) -> reqwest::Resu
 
 fn describe(error: &reqwest::Error, url: &Url) -> String {
     if error.is_timeout() {
-        return format!("it has not answered within {} s", TIMEOUT.as_secs());
+        return format!("no response within {} s", TIMEOUT.as_secs());
     }
     let cause = std::iter::successors(Some(error as &dyn Error), |error| (*error).source()).last();
     let cause = cause.map(ToString::to_string).unwrap_or_default();
     // Errors of certificates name the host.
     let cause = url.host_str().map_or(cause.clone(), |host| cause.replace(host, "HOST"));
-    format!("it can't be reached: {}", text::line(&cause, MAX_ERROR_CHARS))
+    format!("it is unreachable: {}", text::line(&cause, MAX_ERROR_CHARS))
 }

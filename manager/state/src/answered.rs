@@ -78,7 +78,7 @@ impl Answered {
     }
 }
 
-/// May differ between versions of the program; no result depends on it.
+/// May differ between versions of the binary; no result depends on it.
 fn hash(id: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(id)
 }

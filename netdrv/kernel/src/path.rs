@@ -54,7 +54,7 @@ pub fn largest_answered(
     let largest_request = sizes.iter().copied().map(usize::from).fold(HEADERS, usize::max);
     let (mut buffer, mut missing, mut late_reads) = (vec![0; largest_request], addresses.len() * sizes.len(), 0);
     while missing > 0 && late_reads < MAX_LATE_READS {
-        // Answers that have arrived count also after the timeout: this thread may have waited for a processor.
+        // Answers that have arrived count also after the timeout: this thread may have waited for a CPU.
         let left = until.saturating_duration_since(Instant::now());
         let waits = !left.is_zero() && set_socket_timeout(&receiver, Timeout::Recv, Some(left)).is_ok();
         late_reads += usize::from(!waits);

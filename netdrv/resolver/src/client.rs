@@ -1,6 +1,6 @@
 //! The daemon's side: opens the sockets, finds or starts a process, and sends it the changes.
 //!
-//! Each process listens on a socket in one directory, named after its program. So a daemon finds all processes, also if
+//! Each process listens on a socket in one directory, named after its binary. So a daemon finds all processes, also if
 //! the last daemon was killed while it replaced one. The daemon keeps the listeners' sockets open, too: if the process
 //! dies, clients wait in them for the next process.
 
@@ -15,7 +15,7 @@ use skep_net_plan::{DNS_ADDRESS, DNS_PORT, NameTable, Scope};
 use tokio::time::timeout;
 
 use crate::control::{ControlRequest, Key, MAX_RESPONSE, QueryCounts, Response, Sockets, Work};
-use crate::detached::{Detached, Host, RESPONSE_TIMEOUT, program_name};
+use crate::detached::{Detached, Host, RESPONSE_TIMEOUT, binary_name};
 use crate::process::{self, NOBODY, Role};
 use crate::proxy;
 
@@ -45,7 +45,7 @@ pub enum Error {
     #[error("its process can't be started: {0}")]
     Start(#[source] io::Error),
     /// The connection to the process failed.
-    #[error("its process does not answer: {0}")]
+    #[error("its process is not responding: {0}")]
     Silent(#[source] io::Error),
     /// The process can't carry out a request.
     #[error("its process failed: {0}")]
@@ -64,9 +64,9 @@ pub struct Client {
     listeners: BTreeMap<String, Listener>,
     /// Whether the processes in the directory were found.
     has_searched: bool,
-    /// The process of this program.
+    /// The process of this binary.
     current: Option<Process>,
-    /// Processes of other programs. They answer until the current one does.
+    /// Processes of other binaries. They answer until the current one does.
     outdated: Vec<Process>,
 }
 
@@ -225,7 +225,7 @@ impl Client {
             self.has_searched = true;
             return Ok(());
         }
-        let own = program_name().map_err(Error::Start)?;
+        let own = binary_name().map_err(Error::Start)?;
         for child in Detached::find(&self.directory, NOBODY).await.map_err(|error| self.directory_error(error))? {
             let mut process = Process::new(child);
             match process.list().await {
@@ -260,7 +260,7 @@ impl Client {
                 process.child.kill().await;
             }
             let _ = fs::remove_file(self.directory.join(&process.child.name));
-            tracing::info!(process = self.role.command(), "the process of the previous program was replaced");
+            tracing::info!(process = self.role.command(), "the process of the previous binary was replaced");
         }
         Ok(())
     }
@@ -286,7 +286,7 @@ impl Client {
     }
 
     fn start(&self) -> io::Result<Process> {
-        let (command, name) = (self.role.command(), program_name()?);
+        let (command, name) = (self.role.command(), binary_name()?);
         Detached::start(self.host, command, &self.directory, name, &self.node, process::serve_daemons).map(Process::new)
     }
 

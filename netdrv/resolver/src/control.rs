@@ -1,7 +1,7 @@
 //! The messages between the daemon and a process.
 //!
 //! A daemon also talks to the process of another version, so the responses, and the requests `List`, `Close` and `Stop`
-//! must never change. It sends the other requests only to a process of its own program.
+//! must never change. It sends the other requests only to a process of its own binary.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -4,7 +4,7 @@
 //! The daemon opens the listening sockets, and passes each to a process with its work. The processes have no privileges
 //! and can't open files. They continue with the last work and names that they received, also while no daemon runs.
 //!
-//! The next daemon fetches the sockets from a process. If it is another program, it passes them to a new process, and
+//! The next daemon fetches the sockets from a process. If it is another binary, it passes them to a new process, and
 //! only then stops the old one. The sockets stay open all the time, so no query or connection is lost.
 //!
 //! [`run`] is the main function of the processes. The network driver uses [`Client`]. [`reply()`] makes all decisions

@@ -37,7 +37,7 @@ def xdp(link, frames):
         sender.send(b"", socket.MSG_DONTWAIT)
 
 
-# On one processor, the kernel keeps the order of the frames.
+# On one CPU, the kernel keeps the order of the frames.
 os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
 by_link = {}
 for link, frame in (argument.split("=") for argument in sys.argv[2:]):

@@ -13,7 +13,7 @@ use tokio_util::codec::{Framed, LinesCodec};
 use crate::process::{MAX_LINE, SOCKET};
 use crate::settings::{ControlMessage, Settings, TunnelResponse};
 
-/// How long the process may take to start, and to answer: it may get little processor time.
+/// How long the process may take to start, and to answer: it may get little CPU time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between two tries to reach a process that starts.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -25,7 +25,7 @@ pub enum Error {
     #[error("the process for encrypted networks can't be started: {0}")]
     Start(#[source] io::Error),
     /// The process does not answer.
-    #[error("the process for encrypted networks does not answer")]
+    #[error("the process for encrypted networks is not responding")]
     Silent,
     /// The process can't apply the configuration.
     #[error("this node can't encrypt networks: {0}")]
@@ -37,7 +37,7 @@ type Connection = Framed<UnixStream, LinesCodec>;
 /// The connection to the process of one node.
 #[derive(Debug)]
 pub struct Client {
-    /// This program.
+    /// This binary.
     exe: PathBuf,
     directory: PathBuf,
     connection: Option<Connection>,

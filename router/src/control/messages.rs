@@ -1,6 +1,6 @@
 //! The messages between the daemon and a router.
 //!
-//! A daemon sends `Configure` and `Accept` only to a process of its own program. All other messages also go to other
+//! A daemon sends `Configure` and `Accept` only to a process of its own binary. All other messages also go to other
 //! versions, and must never change.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,8 +28,7 @@ pub(super) enum Order {
     /// Close the listening sockets, use only these tasks (by service and id), and exit after the last connection.
     Retire {
         tasks: BTreeMap<String, BTreeMap<String, SocketAddr>>,
-        /// The ids of those that serve HTTPS. Earlier versions ignore it, and don't send it.
-        #[serde(default)]
+        /// The ids of those that serve HTTPS.
         tls_tasks: BTreeSet<String>,
     },
     /// Only answer.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_net_kernel::ns::{self, Namespace};
-use skep_resolver::detached::{Detached, Host, RESPONSE_TIMEOUT, program_name};
+use skep_resolver::detached::{Detached, Host, RESPONSE_TIMEOUT, binary_name};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -82,7 +82,7 @@ pub enum Error {
     #[error("the router's process can't be started: {0}")]
     Start(io::Error),
     /// The connection to the process failed.
-    #[error("the router's process does not answer: {0}")]
+    #[error("the router's process is not responding: {0}")]
     Silent(io::Error),
     /// The process can't carry out an order.
     #[error("the router's process failed: {0}")]
@@ -155,7 +155,7 @@ struct Supervisor {
     places: Places,
     has_searched: bool,
     listeners: Vec<TcpListener>,
-    /// The process of this program that accepts connections.
+    /// The process of this binary that accepts connections.
     current: Option<RouterProcess>,
     others: Vec<RouterProcess>,
     applied: u64,
@@ -229,9 +229,9 @@ impl Supervisor {
         self.others.extend(self.current.take());
         let namespace = Namespace::open(namespace).map_err(Error::Namespace)?;
         self.open_ports().await?;
-        // A socket is named after the namespace and the program of its process.
+        // A socket is named after the namespace and the binary of its process.
         let network = format!("{}_", namespace.id().map_err(Error::Namespace)?.inode);
-        let kind = format!("{network}{}_", program_name().map_err(Error::Start)?);
+        let kind = format!("{network}{}_", binary_name().map_err(Error::Start)?);
         // These can't reach a task, and would keep their namespace alive.
         for process in
             self.others.extract_if(.., |process| !process.child.name.starts_with(&network)).collect::<Vec<_>>()

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::activity::Liveness;
 use super::batch::BatchedStream;
-use super::request::{Visitor, answer};
+use super::request::{ClientConnection, answer};
 use super::state::ServerState;
 use super::stream::{ClientSocket, Duplex, Http2Reader, ObservedStream};
 use super::tls;
@@ -50,16 +50,16 @@ pub(super) async fn serve(state: Arc<ServerState>, accepted: Accepted) -> io::Re
     let (stream, sender, is_http2) =
         Box::pin(timeout(state.limits.head, greet(&state, stream, peer, has_tls))).await??;
     let (activity, upgraded, discarded) = Default::default();
-    let visitor = Arc::new(Visitor { state, sender, thread, activity, upgraded, discarded });
+    let client = Arc::new(ClientConnection { state, sender, thread, activity, upgraded, discarded });
     if is_http2 {
-        serve_http2(&visitor, stream).await;
+        serve_http2(&client, stream).await;
         return Ok(());
     }
-    let Some(mut stream) = serve_http1(&visitor, stream).await else { return Ok(()) };
-    let upgraded = visitor.upgraded.lock().take();
+    let Some(mut stream) = serve_http1(&client, stream).await else { return Ok(()) };
+    let upgraded = client.upgraded.lock().take();
     match upgraded {
         Some(task) => Box::pin(relay(stream, task)).await,
-        None => timeout(visitor.state.limits.client_stall, stream.shutdown()).await?,
+        None => timeout(client.state.limits.client_stall, stream.shutdown()).await?,
     }
 }
 
@@ -89,10 +89,10 @@ async fn greet(
 /// Returns the stream after the last response, unless the client is too slow.
 ///
 /// hyper keeps 16 kB of buffers for a connection. Among many connections, an idle one therefore waits without hyper.
-async fn serve_http1(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) -> Option<Box<dyn Duplex>> {
-    visitor.activity.lock().framing = Some(Framing::default());
+async fn serve_http1(client: &Arc<ClientConnection>, stream: Box<dyn Duplex>) -> Option<Box<dyn Duplex>> {
+    client.activity.lock().framing = Some(Framing::default());
     let mut stream =
-        ObservedStream { stream, activity: visitor.activity.clone(), first_byte: None, escaped: Bytes::new() };
+        ObservedStream { stream, activity: client.activity.clone(), first_byte: None, escaped: Bytes::new() };
     loop {
         tokio::select! {
             biased;
@@ -100,12 +100,12 @@ async fn serve_http1(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) -> Option<
                 Ok(byte) => stream.first_byte = Some(byte),
                 Err(_) => break,
             },
-            liveness = check(visitor) => match liveness {
+            liveness = check(client) => match liveness {
                 Liveness::Keep => continue,
                 Liveness::Finish | Liveness::Cut => break,
             },
         }
-        if Box::pin(serve_requests(visitor, &mut stream)).await?.is_break() {
+        if Box::pin(serve_requests(client, &mut stream)).await?.is_break() {
             break;
         }
     }
@@ -113,17 +113,17 @@ async fn serve_http1(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) -> Option<
 }
 
 /// Serves HTTP/1 requests. `Continue`: the connection is idle. `None`: the client is too slow.
-async fn serve_requests(visitor: &Arc<Visitor>, stream: &mut ObservedStream) -> Option<ControlFlow<()>> {
+async fn serve_requests(client: &Arc<ClientConnection>, stream: &mut ObservedStream) -> Option<ControlFlow<()>> {
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
         .max_header_size(MAX_HEAD as usize)
         .max_headers(MAX_HEADERS)
         .max_buf_size(MAX_BUFFER)
-        .serve_connection(TokioIo::new(stream), service_fn(|request| answer(visitor.clone(), request)));
+        .serve_connection(TokioIo::new(stream), service_fn(|request| answer(client.clone(), request)));
     loop {
-        let is_crowded = visitor.state.is_crowded();
+        let is_crowded = client.state.is_crowded();
         let progress = std::future::poll_fn(|context| match connection.poll_without_shutdown(context) {
-            Poll::Pending if is_crowded && visitor.activity.lock().is_between_requests() => {
+            Poll::Pending if is_crowded && client.activity.lock().is_between_requests() => {
                 Poll::Ready(ControlFlow::Continue(()))
             }
             polled => polled.map(|_| ControlFlow::Break(())),
@@ -134,11 +134,11 @@ async fn serve_requests(visitor: &Arc<Visitor>, stream: &mut ObservedStream) -> 
                 let parts = connection.into_parts();
                 if !parts.read_buf.is_empty() || !parts.io.inner().escaped.is_empty() {
                     // If an upgrade was accepted, the client has sent these bytes before it had the 101.
-                    visitor.upgraded.lock().take();
+                    client.upgraded.lock().take();
                 }
                 return Some(flow);
             }
-            liveness = check(visitor) => match liveness {
+            liveness = check(client) => match liveness {
                 Liveness::Keep => {}
                 Liveness::Finish => std::pin::Pin::new(&mut connection).graceful_shutdown(),
                 Liveness::Cut => return None,
@@ -148,7 +148,7 @@ async fn serve_requests(visitor: &Arc<Visitor>, stream: &mut ObservedStream) -> 
 }
 
 /// The library limits CONTINUATION frames, and streams that are reset before the router has seen them.
-async fn serve_http2(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) {
+async fn serve_http2(client: &Arc<ClientConnection>, stream: Box<dyn Duplex>) {
     let stream = BatchedStream::new(stream);
     let io = TokioIo::new(tokio::io::join(Http2Reader::new(stream.clone()), stream.clone()));
     let mut connection = Box::pin(
@@ -159,20 +159,20 @@ async fn serve_http2(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) {
             .max_send_buf_size(STREAM_BUFFER)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(2 * STREAM_WINDOW)
-            .serve_connection(io, service_fn(|request| answer(visitor.clone(), request))),
+            .serve_connection(io, service_fn(|request| answer(client.clone(), request))),
     );
     loop {
         let ended =
             std::future::poll_fn(|context| match (connection.as_mut().poll(context), stream.poll_send(context)) {
                 (Poll::Ready(_), _) | (_, Poll::Ready(Err(_))) => Poll::Ready(()),
-                _ if visitor.activity.lock().cancelled >= MAX_CANCELLED => Poll::Ready(()),
+                _ if client.activity.lock().cancelled >= MAX_CANCELLED => Poll::Ready(()),
                 _ => Poll::Pending,
             });
         tokio::select! {
             biased;
             () = ended => return,
-            liveness = check(visitor) => match liveness {
-                Liveness::Keep if !visitor.state.is_retired() => {}
+            liveness = check(client) => match liveness {
+                Liveness::Keep if !client.state.is_retired() => {}
                 Liveness::Keep | Liveness::Finish => connection.as_mut().graceful_shutdown(),
                 Liveness::Cut => return,
             },
@@ -181,12 +181,12 @@ async fn serve_http2(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) {
 }
 
 /// Waits for the next check of the connection's timeouts.
-async fn check(visitor: &Visitor) -> Liveness {
-    let ServerState { limits, connections, .. } = &*visitor.state;
+async fn check(client: &ClientConnection) -> Liveness {
+    let ServerState { limits, connections, .. } = &*client.state;
     let interval = limits.head / 4;
     // A client that keeps its connection busy must not postpone the check by using up the task's budget.
     tokio::task::coop::unconstrained(sleep(interval)).await;
-    visitor.activity.lock().check(interval, limits, visitor.state.is_retired() || connections.is_scarce())
+    client.activity.lock().check(interval, limits, client.state.is_retired() || connections.is_scarce())
 }
 
 /// Copies the bytes of an upgraded connection. It has no timeout: TCP keepalive finds a dead end.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
 /// A little less than 32 KiB: hyper's buffer stays at that size, and a chunk with its framing fits into two TLS
-/// records. With half of it, many parallel downloads need 30% more processor time.
+/// records. With half of it, many parallel downloads need 30% more CPU time.
 const SMALL_READ: u64 = (32 << 10) - 64;
 /// Reads are small for this many bytes of each [`PERIOD`]. The socket buffers of a client that reads nothing take less.
 const SMALL_BYTES: usize = 1 << 20;

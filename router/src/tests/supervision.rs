@@ -127,7 +127,7 @@ async fn a_router_outlives_its_daemon_and_is_replaced_without_a_failed_request()
         has(&kept.message().await?, "old: |!close");
 
         let name = first[0].file_name().context("no name")?.to_string_lossy();
-        fs::rename(&first[0], places.directory.join(name.replacen('_', "_another-program", 1)))?;
+        fs::rename(&first[0], places.directory.join(name.replacen('_', "_another-binary", 1)))?;
         let mut daemon = TestDaemon::start(places);
         let status = daemon.status.clone();
         let load = async {

@@ -90,10 +90,10 @@ pub(crate) fn serve(options: Options) -> Result<()> {
         rustix::process::Resource::Nofile,
         rustix::process::Rlimit { current: limit.maximum, ..limit },
     )?;
-    // Real nodes have processors of their own. So the agents come before the managers, and each gets its turn in order:
+    // Real nodes have CPUs of their own. So the agents come before the managers, and each gets its turn in order:
     // with the queues of a runtime for several threads, some would wait until their connections are closed.
     rustix::process::setpriority_process(None, PRIORITY)?;
-    // The kernel may share the processors between sessions first.
+    // The kernel may share the CPUs between sessions first.
     if rustix::process::setsid().is_ok() {
         std::fs::write("/proc/self/autogroup", PRIORITY.to_string()).ok();
     }
@@ -107,7 +107,7 @@ pub(crate) fn serve(options: Options) -> Result<()> {
     for line in std::io::stdin().lines() {
         match serde_json::from_str(&line?)? {
             Order::Count => {}
-            Order::Lose(below) => agents.iter_mut().filter(|it| it.number < below).for_each(|it| it.task = None),
+            Order::Lose(below) => agents.iter_mut().filter(|agent| agent.number < below).for_each(|agent| agent.task = None),
             Order::Reconnect => reconnect.send_replace(()),
         }
         let mut sum = Traffic::default();

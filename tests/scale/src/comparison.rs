@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use skep_lab::Lab;
-use skep_tests::{program, retry};
+use skep_tests::{artifact, retry};
 
 use crate::fleet::Fleet;
 use crate::managers::Managers;
@@ -27,7 +27,7 @@ type Counts = BTreeMap<String, [f64; 4]>;
 pub(crate) fn run(lab: &Lab) -> Result<Results> {
     // Then no node has to copy the image, which simulated ones don't do.
     for node in lab.nodes() {
-        lab.skep_ok(&node, &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()])?;
+        lab.skep_ok(&node, &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
     }
     let mut fleet = Fleet::new(lab)?;
     fleet.start(NODES)?;
@@ -49,7 +49,7 @@ pub(crate) fn run(lab: &Lab) -> Result<Results> {
     };
     idle()?;
     let mut table = format!(
-        "{NODES} nodes of each kind in one cluster. The figures are TCP segments with data, and their bytes with TLS, for one node.\n\n\
+        "{NODES} nodes of each kind in one cluster. The numbers are TCP segments with data, and their bytes with TLS, for one node.\n\n\
          | phase | node | segments sent | bytes sent | segments received | bytes received |\n|---|---|---|---|---|---|\n"
     );
     let phases: [(_, &dyn Fn() -> Result<()>); 3] =
@@ -61,13 +61,13 @@ pub(crate) fn run(lab: &Lab) -> Result<Results> {
         for (kind, is_simulated) in [("real", false), ("simulated", true)] {
             let own = || after.iter().filter(move |(peer, _)| peer.contains("100.64.") == is_simulated);
             let sum =
-                |at: usize| own().map(|(peer, now)| now[at] - before.get(peer).map_or(0.0, |it| it[at])).sum::<f64>();
+                |at: usize| own().map(|(peer, now)| now[at] - before.get(peer).map_or(0.0, |earlier| earlier[at])).sum::<f64>();
             let cells = [0, 1, 2, 3].map(|at| format!("{:.0}", sum(at) / f64::from(NODES)));
             writeln!(table, "| {phase} | {kind} | {} |", cells.join(" | "))?;
         }
     }
     println!("{table}");
-    Ok(Results { origin: skep_tests::origin_of_figures()?, nodes: 2 * NODES, tasks: TASKS, table, phases: Vec::new() })
+    Ok(Results { origin: skep_tests::origin_of_results()?, nodes: 2 * NODES, tasks: TASKS, table, phases: Vec::new() })
 }
 
 fn count(lab: &Lab) -> Result<Counts> {

@@ -28,11 +28,11 @@ struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Role {
-    /// Runs all phases, and prints their figures.
+    /// Runs all phases, and prints their results.
     Run(Size),
     /// Compares the traffic of simulated nodes with that of real ones.
     Compare {
-        /// A file for the figures, as JSON.
+        /// A file for the results, as JSON.
         #[arg(long)]
         output: Option<PathBuf>,
     },
@@ -51,7 +51,7 @@ struct Size {
     /// The number of further tasks, which no node can take.
     #[arg(long, default_value_t = 0)]
     waiting: u64,
-    /// A file for the figures, as JSON.
+    /// A file for the results, as JSON.
     #[arg(long)]
     output: Option<PathBuf>,
 }
@@ -64,7 +64,7 @@ struct Results {
     tasks: u64,
     /// In Markdown.
     table: String,
-    phases: Vec<phases::PhaseFigures>,
+    phases: Vec<phases::PhaseResults>,
 }
 
 const MANAGERS: usize = 3;
@@ -81,7 +81,7 @@ fn main() -> Result<()> {
 fn in_lab(workers: usize, output: Option<PathBuf>, run: impl FnOnce(&Lab) -> Result<Results>) -> Result<()> {
     let (name, nodes) = ("sim-scale".to_owned(), MANAGERS + workers);
     let plan = Plan { name, nodes, managers: MANAGERS, stage: Stage::Swarm, disk: None, virtual_machines: false };
-    let results = Lab::up(&plan, &skep_tests::program("skep")?, &mut |_| {}).and_then(|lab| {
+    let results = Lab::up(&plan, &skep_tests::artifact("skep")?, &mut |_| {}).and_then(|lab| {
         for node in &lab.nodes()[..MANAGERS] {
             lab.skep_ok(node, &["node", "update", "--availability", "drain", node])?;
         }

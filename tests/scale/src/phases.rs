@@ -26,9 +26,9 @@ const UPDATED_REPLICAS: u64 = 10_000;
 /// The tasks of a service that no node can take.
 const WAITING_REPLICAS: u64 = 100;
 
-/// The figures of one phase.
+/// The results of one phase.
 #[derive(Debug, Serialize)]
-pub(crate) struct PhaseFigures {
+pub(crate) struct PhaseResults {
     /// The same for all sizes.
     id: &'static str,
     seconds: f64,
@@ -51,14 +51,14 @@ pub(crate) struct PhaseFigures {
 struct Simulation<'a> {
     managers: Managers<'a>,
     fleet: Fleet<'a>,
-    figures: Vec<PhaseFigures>,
+    results: Vec<PhaseResults>,
     table: String,
 }
 
 /// Runs all phases, and prints a row of a table after each.
 pub(crate) fn run(lab: &Lab, size: &Size) -> Result<Results> {
     let mut run =
-        Simulation { managers: Managers(lab), fleet: Fleet::new(lab)?, figures: Vec::new(), table: String::new() };
+        Simulation { managers: Managers(lab), fleet: Fleet::new(lab)?, results: Vec::new(), table: String::new() };
     run.print(
         "| phase | s | leader's CPU (s) | a follower's | machine's CPU (s) | largest manager (MB) | messages | their MB | new sessions | elections | nodes down |"
     );
@@ -84,7 +84,7 @@ pub(crate) fn run(lab: &Lab, size: &Size) -> Result<Results> {
     })?;
     run.idle("idle", "with them")?;
     run.phase("services", "list of services", |run| run.managers.download("/services?status=1").map(drop))?;
-    // One request is shorter than the bursts of heartbeats with which it may share the processors.
+    // One request is shorter than the bursts of heartbeats with which it may share the CPUs.
     run.phase("services-repeated", &format!("the same {SERVICE_LISTS} times"), |run| {
         (0..SERVICE_LISTS).try_for_each(|_| run.managers.download("/services?status=1").map(drop))
     })?;
@@ -116,8 +116,8 @@ pub(crate) fn run(lab: &Lab, size: &Size) -> Result<Results> {
     run.phase("update", &format!("{updated} tasks updated, a tenth at a time"), |run| run.update(updated, "2", false))?;
     run.phase("failover", "the same, and the leader killed in the middle", |run| run.update(updated, "3", true))?;
     run.until_running(size.tasks)?;
-    let (origin, Simulation { table, figures, .. }) = (skep_tests::origin_of_figures()?, run);
-    Ok(Results { origin, nodes: size.nodes, tasks: size.tasks, table, phases: figures })
+    let (origin, Simulation { table, results, .. }) = (skep_tests::origin_of_results()?, run);
+    Ok(Results { origin, nodes: size.nodes, tasks: size.tasks, table, phases: results })
 }
 
 /// The image has a digest, so that no registry is asked.
@@ -147,7 +147,7 @@ impl Simulation<'_> {
         let cpu = after.get(&leader).zip(before.get(&leader)).context("the leader has ended")?;
         let followers = after.iter().filter(|(node, _)| **node != leader);
         let followers = followers.filter_map(|(node, now)| Some(now.cpu_seconds - before.get(node)?.cpu_seconds));
-        let it = PhaseFigures {
+        let measured = PhaseResults {
             id,
             follower_cpu_seconds: followers.fold(0.0, f64::max),
             machine_cpu_seconds: machine,
@@ -162,21 +162,21 @@ impl Simulation<'_> {
         };
         let row = format!(
             "| {name} | {seconds:.2} | {:.2} | {:.2} | {machine:.1} | {:.0} | {} | {:.1} | {} | {} | {} |",
-            it.leader_cpu_seconds,
-            it.follower_cpu_seconds,
-            it.megabytes,
-            it.messages,
-            it.message_megabytes,
-            it.new_sessions,
-            it.elections,
-            it.nodes_declared_down
+            measured.leader_cpu_seconds,
+            measured.follower_cpu_seconds,
+            measured.megabytes,
+            measured.messages,
+            measured.message_megabytes,
+            measured.new_sessions,
+            measured.elections,
+            measured.nodes_declared_down
         );
         self.print(&row);
-        if it.elections > 0 {
+        if measured.elections > 0 {
             // The logs end with the lab, and another run may not repeat the election.
             println!("{}", managers.election_log().join("\n"));
         }
-        self.figures.push(it);
+        self.results.push(measured);
         Ok(())
     }
 

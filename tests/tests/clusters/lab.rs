@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use skep_lab::layout::{OUTSIDE, SWITCH};
 use skep_lab::{Lab, MachineState, Plan, Stage, leftovers, machine};
 use skep_net_kernel::nft;
-use skep_tests::{Cluster, ClusterPermit, eventually, lab_name, program};
+use skep_tests::{Cluster, ClusterPermit, eventually, lab_name, artifact};
 
 /// The network interfaces and nftables tables of the host, which a lab must not change.
 #[derive(Debug)]
@@ -138,7 +138,7 @@ fn a_removed_lab_leaves_no_namespace_link_or_table() -> Result<()> {
 /// Runs `skep lab VERB --name NAME ARGS` with a timeout.
 fn lab(name: &str, verb: &str, args: &[&str]) -> Result<Output> {
     let mut command = Command::new("timeout");
-    command.arg("120").arg(program("skep")?).args(["lab", verb, "--name", name]).args(args);
+    command.arg("120").arg(artifact("skep")?).args(["lab", verb, "--name", name]).args(args);
     Ok(command.stdin(Stdio::null()).output()?)
 }
 
@@ -215,7 +215,7 @@ fn lab_commands_create_use_and_remove_a_lab() -> Result<()> {
     let socket = format!("unix://{}", Lab::open(&name)?.socket("n1").display());
     let told = lab_ok(&name, "exec", &["n1", "--", "sh", "-c", "echo $SKEP_HOST $DOCKER_HOST; hostname"])?;
     assert_eq!(told, format!("{socket} {socket}\nn1\n"));
-    // Within the lab, `skep` is the tested program, and connects to the node's daemon.
+    // Within the lab, `skep` is the tested binary, and connects to the node's daemon.
     let first =
         lab_ok(&name, "exec", &["n3", "--", "skep", "info", "--format", "{{.Name}} {{.Swarm.ControlAvailable}}"])?;
     assert_eq!(first.trim(), "n3 false");
@@ -234,7 +234,7 @@ fn lab_commands_create_use_and_remove_a_lab() -> Result<()> {
     let said = String::from_utf8_lossy(&other.stderr).into_owned();
     assert!(!other.status.success() && said.contains("(there is ") && said.contains(&name), "{said}");
     // An error while writing to standard output is reported.
-    let full = Command::new(program("skep")?)
+    let full = Command::new(artifact("skep")?)
         .args(["lab", "status", "--name", &name])
         .stdout(File::options().write(true).open("/dev/full")?)
         .output()?;
@@ -342,14 +342,14 @@ fn a_crashed_lab_is_replaced_and_removed() -> Result<()> {
     let _cleanup = RemoveLab(name.clone());
     let plan =
         Plan { name: name.clone(), nodes: 2, managers: 1, stage: Stage::Swarm, disk: None, virtual_machines: false };
-    let lab = Lab::up(&plan, &program("skep")?, &mut |_| {})?;
+    let lab = Lab::up(&plan, &artifact("skep")?, &mut |_| {})?;
     // Possible state after a crash: a dead node, and an incomplete record.
     lab.kill("n2")?;
     lab.kill("n2")?;
     lab.kill_daemon("n2")?;
     std::fs::write(format!("/run/skep-lab/{name}/lab.json"), "{")?;
     assert!(Lab::open(&name).is_err());
-    let again = Lab::up(&plan, &program("skep")?, &mut |_| {})?;
+    let again = Lab::up(&plan, &artifact("skep")?, &mut |_| {})?;
     assert_eq!(again.status()?.iter().filter(|n| n.state == MachineState::Up).count(), 2);
     Lab::down(&name)?;
     Lab::down(&name)?;
@@ -360,7 +360,7 @@ fn a_crashed_lab_is_replaced_and_removed() -> Result<()> {
 /// Starts `skep lab VERB --name NAME ARGS` with a timeout, in the background.
 fn start_command(name: &str, verb: &str, args: &[&str]) -> Result<Child> {
     let mut command = Command::new("timeout");
-    command.arg("120").arg(program("skep")?).args(["lab", verb, "--name", name]).args(args);
+    command.arg("120").arg(artifact("skep")?).args(["lab", verb, "--name", name]).args(args);
     Ok(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?)
 }
 
@@ -428,8 +428,8 @@ fn lab_up_repairs_an_interrupted_creation_and_a_dead_switch() -> Result<()> {
     let name = lab_name("half");
     let _cleanup = RemoveLab(name.clone());
     let run = std::path::PathBuf::from(format!("/run/skep-lab/{name}"));
-    let program = program("skep")?;
-    let mut up = std::process::Command::new(&program);
+    let binary = artifact("skep")?;
+    let mut up = std::process::Command::new(&binary);
     up.args(["lab", "up", "--name", &name, "--nodes", "2", "--managers", "1"]);
     let mut killed = up.stdout(std::process::Stdio::null()).spawn()?;
     // Interrupt `lab up` when the first node has a daemon, but the second node is not complete.
@@ -442,7 +442,7 @@ fn lab_up_repairs_an_interrupted_creation_and_a_dead_switch() -> Result<()> {
     let plan =
         Plan { name: name.clone(), nodes: 2, managers: 1, stage: Stage::Swarm, disk: None, virtual_machines: false };
     let mut said = Vec::new();
-    let lab = Lab::up(&plan, &program, &mut |line| said.push(line.to_owned()))?;
+    let lab = Lab::up(&plan, &binary, &mut |line| said.push(line.to_owned()))?;
     let told = said.join("; ");
     assert!(told.contains("is incomplete") && told.contains("the swarm is not complete"), "{told}");
     assert_eq!(lacks(&lab), Vec::<String>::new());
@@ -457,12 +457,12 @@ fn lab_up_repairs_an_interrupted_creation_and_a_dead_switch() -> Result<()> {
     // Without its link to the switch, n1 reaches only its own manager.
     ready(&lab, 1)?;
     let mut said = Vec::new();
-    let lab = Lab::up(&plan, &program, &mut |line| said.push(line.to_owned()))?;
+    let lab = Lab::up(&plan, &binary, &mut |line| said.push(line.to_owned()))?;
     assert!(said.join("; ").contains("the switch is off"), "{said:?}");
     assert_eq!(daemons, lab.nodes().iter().map(|n| lab.daemon_pid(n)).collect::<Vec<_>>());
     ready(&lab, 2)?;
     let mut said = Vec::new();
-    Lab::up(&plan, &program, &mut |line| said.push(line.to_owned()))?;
+    Lab::up(&plan, &binary, &mut |line| said.push(line.to_owned()))?;
     assert!(said.join("; ").contains("up already"), "{said:?}");
     Lab::down(&name)?;
     assert_eq!(leftovers(&name), Vec::<String>::new());

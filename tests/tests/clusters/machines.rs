@@ -9,14 +9,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::Impairment;
 use skep_lab::layout::OUTSIDE;
-use skep_tests::{Cluster, eventually, program};
+use skep_tests::{Cluster, eventually, artifact};
 
-/// Emulated processors are slow.
+/// Emulated CPUs are slow.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn is_possible() -> bool {
     let emulates = cfg!(target_arch = "x86_64") && Command::new("qemu-system-x86_64").arg("--version").output().is_ok();
-    let kernel = program("skep").is_ok_and(|exe| exe.ancestors().any(|above| above.join("test-kernel").exists()));
+    let kernel = artifact("skep").is_ok_and(|exe| exe.ancestors().any(|above| above.join("test-kernel").exists()));
     if !(emulates && kernel) {
         println!("UNTESTED: a lab of virtual machines (no qemu-system-x86_64 or no test-kernel; `make setup-test`)");
     }
@@ -36,7 +36,7 @@ fn virtual_machines_can_be_nodes() -> Result<()> {
     ensure!(code == Some(7), "{code:?}");
 
     // A service is reachable through both nodes.
-    let image = program("whoami.tar")?;
+    let image = artifact("whoami.tar")?;
     cluster.skep("n1", &["image", "load", "--input", &image.to_string_lossy()])?;
     let create = "service create --detach --name web --replicas 2 --publish 8080:80 whoami";
     cluster.skep("n1", &create.split(' ').collect::<Vec<_>>())?;
@@ -146,7 +146,7 @@ fn vlan(cluster: &Cluster) -> Result<()> {
 /// macvlan and ipvlan containers can reach each other and other hosts in the nodes' network.
 fn direct_networks(cluster: &Cluster) -> Result<()> {
     // Workers don't search other nodes for images by name.
-    cluster.skep("n2", &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()])?;
+    cluster.skep("n2", &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
     vlan(cluster)?;
     for (driver, first) in [("macvlan", 100), ("ipvlan", 110)] {
         let address = |number: usize| format!("192.168.77.{}", first + number);

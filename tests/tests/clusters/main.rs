@@ -1,4 +1,4 @@
-//! Tests of whole clusters, in one program with a module per subject. `cargo nextest run -p skep-tests mesh::` runs one
+//! Tests of whole clusters, in one binary with a module per subject. `cargo nextest run -p skep-tests mesh::` runs one
 //! module.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, clippy::print_stderr)]
 
@@ -6,7 +6,7 @@ mod applications;
 mod data;
 mod documentation;
 mod engine;
-mod figures;
+mod monitoring;
 mod lab;
 mod machines;
 mod messages;

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result, ensure};
 use regex_lite::Regex;
 use skep_lab::Stage;
-use skep_tests::{Cluster, eventually, program};
+use skep_tests::{Cluster, eventually, artifact};
 use tempfile::TempDir;
 
 /// Patterns for text that differs between runs or machines, with their replacements.
@@ -149,7 +149,7 @@ fn align(text: &str, replace: impl Fn(&str) -> String) -> Option<String> {
 fn what_commands_print_is_reviewed() -> Result<()> {
     let cluster = Cluster::staged("messages", 2, 2, Stage::Daemons)?;
     for node in ["n1", "n2"] {
-        cluster.skep(node, &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()])?;
+        cluster.skep(node, &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
     }
     cluster.load_shell("n1")?;
     let mut terminal = Terminal::new(&cluster)?;

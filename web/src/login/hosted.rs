@@ -11,7 +11,7 @@ use skep_common::token::TokenText;
 
 use super::{cookies, refuse_other_origin};
 use crate::error::{Error, Result, required};
-use crate::figures::FigureSource;
+use crate::metrics::MetricsSource;
 use crate::view::layout::entrance;
 use crate::view::link::with_query;
 
@@ -21,7 +21,7 @@ const ATTRIBUTES: &str = "Path=/; Secure; HttpOnly; SameSite=Strict";
 const MAX_FORM_BYTES: usize = 1024;
 
 pub(crate) async fn guard(
-    State(FigureSource { client, cache, .. }): State<FigureSource>,
+    State(MetricsSource { client, cache, .. }): State<MetricsSource>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -41,7 +41,7 @@ pub(crate) async fn guard(
         (_, _, Some(token)) => {
             let (caller, client) = (Some(token.digest()), client.with_token(token));
             request.extensions_mut().insert(client.clone());
-            request.extensions_mut().insert(FigureSource { client, caller, cache });
+            request.extensions_mut().insert(MetricsSource { client, caller, cache });
             let response = next.run(request).await;
             // The token has expired, or was revoked.
             if response.status() == StatusCode::UNAUTHORIZED {

@@ -53,7 +53,7 @@ pub(crate) async fn show(
         optional(read_events(&client, &subject, &mut events)),
         viewer.ask(Need::Admin, optional(client.access().audit(&query)))
     );
-    let records = audit.iter().flatten().filter(|it| subject.includes(&it.object) || subject.includes(&it.stack));
+    let records = audit.iter().flatten().filter(|entry| subject.includes(&entry.object) || subject.includes(&entry.stack));
     let notable = events.iter().filter(|event| !is_bookkeeping(event, &events)).map(|event| of_event(event, &events));
     let mut entries: Vec<_> = notable.chain(records.rev().take(MAX_ROWS).map(of_record)).collect();
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.at));
@@ -73,7 +73,7 @@ pub(crate) async fn show(
         @if entries.is_empty() { (empty("Nothing has happened here recently.", "")) } @else { (table(&["Time", "Object", "What", "~By"], rows)) }
     };
     let summary =
-        html! { span { "Events of the nodes that answer, since their start" } span { "Requests of the last 7 days" } };
+        html! { span { "Events of the reachable nodes, since their start" } span { "Requests of the last 7 days" } };
     Ok(Screen::new(Section::Activity, "Activity", content).summary(summary))
 }
 
@@ -81,7 +81,7 @@ pub(crate) async fn show(
 async fn read_events(client: &Client, subject: &Subject, newest: &mut VecDeque<ObjectEvent>) -> Result<()> {
     // Tasks have no events of their own, so those of containers stand for them.
     let kinds = ["node", "service", "network", "secret", "config", "container"].map(|kind| ("type", kind));
-    let actions = ["create", "update", "remove", "start", "die", "oom", "health_status"].map(|it| ("event", it));
+    let actions = ["create", "update", "remove", "start", "die", "oom", "health_status"].map(|action| ("event", action));
     let add = |all: Filters, (name, value)| all.with(name, value);
     let filters = kinds.into_iter().chain(actions).fold(Filters::by("scope", "cluster"), add);
     let options = EventOptions { filters, since: "1".to_owned(), until: "0s".to_owned() };
@@ -151,7 +151,7 @@ fn in_words(request: &str) -> String {
     match (method, words.next_back()) {
         ("POST", Some(verb)) => format!("{verb} {kind}"),
         ("POST", None) if matches!(kind, "token" | "notification") => format!("create {kind}"),
-        ("POST", None) if kind == "page" => "publish the page".to_owned(),
+        ("POST", None) if kind == "page" => "publish the dashboard".to_owned(),
         ("DELETE", None) => format!("remove {kind}"),
         _ => request.to_owned(),
     }
@@ -161,7 +161,7 @@ fn of_record(record: &AuditRecord) -> ActivityRow {
     let what = html! {
         span title=(record.request) { span.faint { "request " } (in_words(&record.request)) } " "
         @match record.status {
-            0 => (Tone::Warning.badge("no answer")),
+            0 => (Tone::Warning.badge("no response")),
             1..=399 => {}
             401 | 403 => (Tone::Bad.badge("refused")),
             status => (Tone::Warning.badge(format!("failed ({status})"))),

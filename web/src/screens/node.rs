@@ -15,7 +15,7 @@ use super::{nodes, tasks};
 use crate::actions::Action;
 use crate::error::{Result, optional, within};
 use crate::extract::{Need, Query, Viewer};
-use crate::figures::FigureSource;
+use crate::metrics::MetricsSource;
 use crate::view::chart::{Timeline, Unit};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
@@ -28,7 +28,7 @@ const CERTIFICATE_TIMEOUT: Duration = Duration::from_millis(400);
 
 pub(crate) async fn show(
     Extension(client): Extension<Client>,
-    Extension(source): Extension<FigureSource>,
+    Extension(source): Extension<MetricsSource>,
     Extension(viewer): Extension<Viewer>,
     Path(reference): Path<String>,
     Query(Window { range }): Query<Window>,
@@ -36,7 +36,7 @@ pub(crate) async fn show(
     let node = client.nodes().get(&reference).await?;
     let (id, name) = (node.id(), node_name(&node));
     let (query, on_node) = (HistoryQuery { node: id.to_owned(), ..range.query() }, Filters::by("node", id));
-    let (report, swarm, certificate, placed, figures) = tokio::join!(
+    let (report, swarm, certificate, placed, metrics) = tokio::join!(
         client.swarm().health_of(id),
         viewer.ask(Need::SwarmAdmin, optional(client.swarm().get())),
         viewer.ask(Need::AllStacks, within(CERTIFICATE_TIMEOUT, client.nodes().certificate(&node))),
@@ -51,7 +51,7 @@ pub(crate) async fn show(
             let current: Vec<_> = tasks.iter().filter(|task| tasks::is_current(task)).collect();
             if current.is_empty() { empty("No task runs on this node.", "") } else { tasks::table(&current, services, std::slice::from_ref(&node), &health) }
         })))
-        (section_with("Usage", range.chooser(), figures.charts(charts)))
+        (section_with("Usage", range.chooser(), metrics.charts(charts)))
         div.columns {
             (section("Machine", facts(&node, swarm.ok().and_then(|swarm| swarm.tls_info).as_ref(), certificate.ok())))
             (section_with("Labels", Action::AddLabel { node: id.to_owned(), label: String::new() }.small_button("Add a label"), labels(&node)))

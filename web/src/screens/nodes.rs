@@ -15,7 +15,7 @@ use skep_model::task::Task;
 
 use super::{ALL, WANTED};
 use crate::error::{Result, optional};
-use crate::figures::FigureSource;
+use crate::metrics::MetricsSource;
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place, node_name, task_name};
@@ -30,9 +30,9 @@ const MAX_MARKS: usize = 6;
 
 pub(crate) async fn show(
     Extension(client): Extension<Client>,
-    Extension(source): Extension<FigureSource>,
+    Extension(source): Extension<MetricsSource>,
 ) -> Result<Screen> {
-    let (report, nodes, placed, figures) = tokio::join!(
+    let (report, nodes, placed, metrics) = tokio::join!(
         client.swarm().health(),
         client.nodes().list(&ALL),
         optional(async { tokio::try_join!(client.services().list_briefly(), client.tasks().list(&WANTED)) }),
@@ -43,8 +43,8 @@ pub(crate) async fn show(
     let health = Health::new(&report);
     let content = html! {
         (health.list(|condition| matches!(condition.object.kind, SubjectKind::Node | SubjectKind::Swarm)))
-        (table(&nodes, MAX_ROWS, &health, figures.history()))
-        (figures.remarks())
+        (table(&nodes, MAX_ROWS, &health, metrics.history()))
+        (metrics.remarks())
         @if nodes.len() == 1 { (empty("This node is alone. Add another one:", "skep node add user@host")) }
         (section("Tasks by node", part(&placed, |(services, tasks)| grid(&nodes, services, tasks, &health))))
     };
@@ -57,7 +57,7 @@ pub(super) fn table(nodes: &[Node], max_rows: usize, health: &Health<'_>, histor
     let mut sorted: Vec<_> = nodes.iter().map(|node| (health.of_node(node), node)).collect();
     sorted.sort_by_key(|(state, node)| (state.0.min(Tone::Busy), node_name(node)));
     let rows = html! { @for (state, node) in sorted.iter().take(max_rows) {
-        @let used = history.and_then(|history| history.nodes.iter().find(|it| it.id == node.id())).cloned().unwrap_or_default();
+        @let used = history.and_then(|history| history.nodes.iter().find(|recorded| recorded.id == node.id())).cloned().unwrap_or_default();
         tr id=(Place::Node(node.id()).anchor()) {
             th scope="row" { (link::node(node)) }
             td { (state) }

@@ -1,4 +1,4 @@
-//! `/`: whether the swarm works, and if not, why.
+//! `/`: whether the swarm is healthy, and if not, why.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use skep_model::stack::{DeploymentResult, StackDetails};
 use super::services::{addresses, stack_of, task_count};
 use super::{ALL, nodes, services, stack};
 use crate::error::{Result, optional};
-use crate::figures::FigureSource;
+use crate::metrics::MetricsSource;
 use crate::view::chart::{self, Unit, sparkline};
 use crate::view::health::{self, Health};
 use crate::view::layout::{Screen, Section};
@@ -31,9 +31,9 @@ const MAX_DEPLOYMENTS: usize = 5;
 
 pub(crate) async fn show(
     Extension(client): Extension<Client>,
-    Extension(source): Extension<FigureSource>,
+    Extension(source): Extension<MetricsSource>,
 ) -> Result<Screen> {
-    let (report, nodes, stacks, services, routes, figures) = tokio::join!(
+    let (report, nodes, stacks, services, routes, metrics) = tokio::join!(
         client.swarm().health(),
         optional(client.nodes().list(&ALL)),
         optional(client.stacks().list()),
@@ -42,7 +42,7 @@ pub(crate) async fn show(
         source.get(range::recent()),
     );
     let report = report?;
-    let (health, routes, history) = (Health::new(&report), routes.unwrap_or_default(), figures.history());
+    let (health, routes, history) = (Health::new(&report), routes.unwrap_or_default(), metrics.history());
     let deployments =
         deployments(&client, stacks.as_deref().unwrap_or_default(), services.as_deref().unwrap_or_default()).await;
     let applications = part(&services, |services| {
@@ -63,7 +63,7 @@ pub(crate) async fn show(
         (deployments)
         (applications)
         (section_with("Nodes", html! { a href="/nodes" { "Tasks by node" } }, part(&nodes, |nodes| nodes::table(nodes, MAX_ROWS, &health, history))))
-        (figures.remarks())
+        (metrics.remarks())
     };
     let (tone, verdict) = verdict(&report);
     Ok(Screen::new(Section::Overview, verdict, content)
@@ -74,7 +74,7 @@ pub(crate) async fn show(
 
 fn verdict(report: &HealthReport) -> (Tone, String) {
     if report.healthy {
-        return (Tone::Good, "Everything works".to_owned());
+        return (Tone::Good, "Everything is healthy".to_owned());
     }
     let wrong = || report.conditions.iter().filter(|condition| condition.severity > Severity::Notice);
     let tone = wrong().map(health::tone).min().unwrap_or(Tone::Warning);
@@ -91,11 +91,12 @@ fn totals(report: &HealthReport) -> Markup {
         span { (count(totals.services, "service")) }
         span { (count(totals.running_tasks, "running task")) }
         @match report.spare_managers {
-            Some(0) => span { "No manager may fail" },
-            Some(spare) => span { (spare) " of " (totals.managers) " managers may fail" },
+            Some(0) if totals.managers == 1 => span { "Single manager: no fault tolerance" },
+            Some(0) => span { "Quorum at risk: " (totals.managers / 2 + 1) " of " (totals.managers) " managers reachable" },
+            Some(spare) => span { "Quorum tolerates " (count(spare, "manager failure")) },
             None => {}
         }
-        @if !report.current { span { "The last known state" } }
+        @if !report.current { span { "Last known state" } }
     }
 }
 

@@ -17,7 +17,7 @@ use super::{ALL, tasks};
 use crate::actions::Action;
 use crate::error::{Result, optional};
 use crate::extract::{Need, Query, Viewer};
-use crate::figures::FigureSource;
+use crate::metrics::MetricsSource;
 use crate::view::chart::{self, Timeline, Unit};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
@@ -29,7 +29,7 @@ const MAX_FAILURES: usize = 3;
 
 pub(crate) async fn show(
     Extension(client): Extension<Client>,
-    Extension(source): Extension<FigureSource>,
+    Extension(source): Extension<MetricsSource>,
     Extension(viewer): Extension<Viewer>,
     Path(reference): Path<String>,
     Query(Window { range }): Query<Window>,
@@ -38,7 +38,7 @@ pub(crate) async fn show(
     let (id, name) = (service.id.clone(), service.spec.name().to_owned());
     let (by_id, of_service) = (Filters::by("id", &id), Filters::by("service", &id));
     let query = HistoryQuery { service: name.clone(), ..range.query() };
-    let (report, listed, tasks, nodes, routes, figures, failures, revisions) = tokio::join!(
+    let (report, listed, tasks, nodes, routes, metrics, failures, revisions) = tokio::join!(
         client.swarm().health(),
         client.services().list(&by_id),
         client.tasks().list(&of_service),
@@ -62,7 +62,7 @@ pub(crate) async fn show(
         } else {
             tasks::table(&shown, std::slice::from_ref(&service), &nodes, &health)
         }))
-        (section_with("Usage of all tasks", range.chooser(), figures.charts(|history| charts(&service, history, known, has_route))))
+        (section_with("Usage of all tasks", range.chooser(), metrics.charts(|history| charts(&service, history, known, has_route))))
         @match &failures {
             Ok(all) if all.is_empty() => {}
             Ok(all) => (section("Last failures", failure_list(all))),
@@ -97,7 +97,7 @@ fn buttons(service: &Service) -> Markup {
 
 fn charts(service: &Service, history: &History, revisions: &[Revision], has_route: bool) -> Markup {
     let used = chart::sum(Some(history), [service.spec.name()]);
-    let marks = revisions.iter().map(|it| (it.at.as_str(), format!("r{}", it.name))).collect();
+    let marks = revisions.iter().map(|revision| (revision.at.as_str(), format!("r{}", revision.name))).collect();
     let timeline = Timeline { history, marks };
     let limits = service
         .spec

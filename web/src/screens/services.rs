@@ -9,7 +9,7 @@ use skep_model::routes::HttpRoute;
 use skep_model::service::{Port, Service};
 
 use crate::error::{Result, optional};
-use crate::figures::FigureSource;
+use crate::metrics::MetricsSource;
 use crate::view::chart::{self, Unit, sparkline};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
@@ -23,9 +23,9 @@ const MAX_ADDRESSES: usize = 2;
 
 pub(crate) async fn show(
     Extension(client): Extension<Client>,
-    Extension(source): Extension<FigureSource>,
+    Extension(source): Extension<MetricsSource>,
 ) -> Result<Screen> {
-    let (report, services, routes, figures) = tokio::join!(
+    let (report, services, routes, metrics) = tokio::join!(
         client.swarm().health(),
         client.services().list_briefly(),
         optional(client.routes().list()),
@@ -34,12 +34,12 @@ pub(crate) async fn show(
     let (report, services) = (report?, services?);
     let health = Health::new(&report);
     let content = html! {
-        (health.list(|it| it.object.kind == skep_model::conditions::SubjectKind::Service))
+        (health.list(|condition| condition.object.kind == skep_model::conditions::SubjectKind::Service))
         @if services.is_empty() {
             (empty("There is no service yet. Start one:", "skep service create --name web --publish 8080:80 nginx"))
         } @else {
-            (table(services.iter().collect(), MAX_ROWS, &health, &routes.unwrap_or_default(), figures.history()))
-            (figures.remarks())
+            (table(services.iter().collect(), MAX_ROWS, &health, &routes.unwrap_or_default(), metrics.history()))
+            (metrics.remarks())
         }
     };
     Ok(Screen::new(Section::Services, "Services", content)
@@ -90,7 +90,7 @@ pub(super) fn table(
 pub(super) fn task_count(services: &[&Service]) -> Markup {
     let lasting = services.iter().filter(|service| !service.spec.mode().is_job());
     let numbers = lasting
-        .filter_map(|it| it.service_status.as_ref()?.running_tasks.zip(it.service_status.as_ref()?.desired_tasks));
+        .filter_map(|service| service.service_status.as_ref()?.running_tasks.zip(service.service_status.as_ref()?.desired_tasks));
     match numbers.reduce(|sum, one| (sum.0 + one.0, sum.1 + one.1)) {
         Some((running, wanted)) => html! { (running) span.faint { "/" (wanted) } },
         None => nothing(),
@@ -111,8 +111,8 @@ pub(super) fn traffic(services: &[&Service], routes: &[HttpRoute], used: &Servic
 /// The first host names and published ports of some services.
 pub(super) fn addresses(services: &[&Service], routes: &[HttpRoute]) -> Markup {
     let own =
-        routes.iter().filter(|it| it.redirects_to.is_none() && services.iter().any(|own| own.id == it.service_id));
-    let ports = services.iter().flat_map(|service| &service.endpoint.ports).map(|it| html! { (port(it)) });
+        routes.iter().filter(|route| route.redirects_to.is_none() && services.iter().any(|own| own.id == route.service_id));
+    let ports = services.iter().flat_map(|service| &service.endpoint.ports).map(|published| html! { (port(published)) });
     let all: Vec<_> = own.map(|route| link::site(&route.url)).chain(ports).collect();
     html! {
         @for (index, address) in all.iter().take(MAX_ADDRESSES).enumerate() { @if index > 0 { ", " } (address) }
@@ -123,7 +123,7 @@ pub(super) fn addresses(services: &[&Service], routes: &[HttpRoute]) -> Markup {
 
 /// `:8080`, `:53/udp` or `10.0.0.1:8080`.
 pub(super) fn port(port: &Port) -> String {
-    let protocol = port.config.protocol.map(|it| it.to_string()).filter(|it| it != "tcp").map(|it| format!("/{it}"));
+    let protocol = port.config.protocol.map(|protocol| protocol.to_string()).filter(|protocol| protocol != "tcp").map(|protocol| format!("/{protocol}"));
     let number = port.config.published_port.map_or_else(|| "any".to_owned(), |number| number.to_string());
     format!("{}:{number}{}", port.host_ips.join(","), protocol.unwrap_or_default())
 }

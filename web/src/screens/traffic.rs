@@ -15,7 +15,7 @@ use skep_model::service::Service;
 use super::ALL;
 use super::services::port;
 use crate::error::{Result, optional};
-use crate::figures::FigureSource;
+use crate::metrics::MetricsSource;
 use crate::view::chart::{self, Unit, sparkline};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
@@ -28,10 +28,10 @@ const MAX_MARKS: u64 = 8;
 
 pub(crate) async fn show(
     Extension(client): Extension<Client>,
-    Extension(source): Extension<FigureSource>,
+    Extension(source): Extension<MetricsSource>,
 ) -> Result<Screen> {
     let of_swarm = Filters::by("scope", "swarm");
-    let (report, services, routes, networks, figures) = tokio::join!(
+    let (report, services, routes, networks, metrics) = tokio::join!(
         client.swarm().health(),
         client.services().list(&ALL),
         client.routes().list(),
@@ -41,14 +41,14 @@ pub(crate) async fn show(
     let (report, services, routes) = (report?, services?, routes?);
     let health = Health::new(&report);
     let is_exposed = |id: &str| {
-        routes.iter().any(|it| it.service_id == id)
-            || services.iter().any(|it| it.id == id && !it.endpoint.ports.is_empty())
+        routes.iter().any(|route| route.service_id == id)
+            || services.iter().any(|service| service.id == id && !service.endpoint.ports.is_empty())
     };
     let content = html! {
-        (health.list(|it| is_exposed(&it.object.id) || matches!(it.kind, ConditionKind::RouterError | ConditionKind::OverlayDown | ConditionKind::NetworkError)))
-        (section("Host names", names(&routes, figures.history())))
-        (section("Published ports", ports(&services, figures.history())))
-        (figures.remarks())
+        (health.list(|condition| is_exposed(&condition.object.id) || matches!(condition.kind, ConditionKind::RouterError | ConditionKind::OverlayDown | ConditionKind::NetworkError)))
+        (section("Host names", names(&routes, metrics.history())))
+        (section("Published ports", ports(&services, metrics.history())))
+        (metrics.remarks())
         @if routes.iter().any(|route| route.certificate.is_some()) { (section("Certificates", certificates(&routes))) }
         (section("Networks", part(&networks, |networks| network_table(networks, &services))))
     };
@@ -102,7 +102,7 @@ fn names(routes: &[HttpRoute], history: Option<&History>) -> Markup {
 
 fn ports(services: &[Service], history: Option<&History>) -> Markup {
     let mut all: Vec<_> =
-        services.iter().flat_map(|service| service.endpoint.ports.iter().map(move |it| (it, service))).collect();
+        services.iter().flat_map(|service| service.endpoint.ports.iter().map(move |port| (port, service))).collect();
     all.sort_by_key(|(port, _)| port.config.published_port);
     if all.is_empty() {
         return empty("No service publishes a port.", "skep service update --publish-add 8080:80 web");
@@ -111,7 +111,7 @@ fn ports(services: &[Service], history: Option<&History>) -> Markup {
         @let used = chart::sum(history, [service.spec.name()]);
         tr {
             th scope="row" { (port(published)) span.faint { " to " (published.config.target_port.unwrap_or_default()) } }
-            (targets(service.spec.name(), service.service_status.as_ref().and_then(|it| it.running_tasks).unwrap_or_default()))
+            (targets(service.spec.name(), service.service_status.as_ref().and_then(|status| status.running_tasks).unwrap_or_default()))
             td.number.wide { (sparkline(Unit::BytesPerSecond, &used.received)) }
             td.number.wide { (sparkline(Unit::BytesPerSecond, &used.sent)) }
         }
@@ -140,7 +140,7 @@ fn network_table(networks: &[Network], services: &[Service]) -> Markup {
     sorted.sort_by_key(|network| &network.name);
     let rows = html! { @for network in sorted.iter().take(MAX_ROWS) {
         @let name = network.name.as_deref().unwrap_or_default();
-        @let subnets = network.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten()).filter_map(|it| it.subnet.as_deref());
+        @let subnets = network.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten()).filter_map(|config| config.subnet.as_deref());
         tr id=(Place::Network(name).anchor()) {
             th scope="row" {
                 (name)
@@ -148,7 +148,7 @@ fn network_table(networks: &[Network], services: &[Service]) -> Markup {
                 @if network.internal == Some(true) { " " span.tag { "internal" } }
             }
             td.wide.faint { (subnets.collect::<Vec<_>>().join(", ")) }
-            td { (link::services(services.iter().filter(|it| is_member(it, network)).map(|it| it.spec.name()).take(20))) }
+            td { (link::services(services.iter().filter(|service| is_member(service, network)).map(|service| service.spec.name()).take(20))) }
         }
     } };
     html! { (table(&["Network", "~Subnet", "Services"], rows)) (more(networks.len(), MAX_ROWS, "network")) }
@@ -156,5 +156,5 @@ fn network_table(networks: &[Network], services: &[Service]) -> Markup {
 
 fn is_member(service: &Service, network: &Network) -> bool {
     let mut named = service.spec.task_template.iter().flat_map(|task| task.networks.iter().flatten());
-    named.any(|it| it.target == network.id) || service.endpoint.virtual_ips.iter().any(|it| it.network_id == network.id)
+    named.any(|attachment| attachment.target == network.id) || service.endpoint.virtual_ips.iter().any(|virtual_ip| virtual_ip.network_id == network.id)
 }

@@ -66,7 +66,7 @@ impl Unit {
     }
 }
 
-/// `1.5 GiB` instead of `1.532GiB`: the last digits of a live figure only flicker.
+/// `1.5 GiB` instead of `1.532GiB`: the last digits of a live value only flicker.
 fn spaced(size: &str) -> String {
     let (number, unit) = size.split_at(size.find(char::is_alphabetic).unwrap_or_default());
     format!("{} {unit}", short(number.parse().unwrap_or_default()))
@@ -95,9 +95,9 @@ impl Timeline<'_> {
         let time = |second| clock(Timestamp::from_second(second).unwrap_or_default());
         let share = |at: &str| Some((at.parse::<Timestamp>().ok()?.as_second() - start) as f32 / seconds as f32);
         let marks =
-            self.marks.iter().filter_map(|(at, name)| Some((share(at).filter(|it| *it >= 0.0)?.min(1.0), name)));
+            self.marks.iter().filter_map(|(at, name)| Some((share(at).filter(|fraction| *fraction >= 0.0)?.min(1.0), name)));
         let marks: Vec<_> = marks.collect();
-        let values: Vec<_> = series.0.iter().map(|value| value.map(|it| unit.format(it)).unwrap_or_default()).collect();
+        let values: Vec<_> = series.0.iter().map(|value| value.map(|number| unit.format(number)).unwrap_or_default()).collect();
         html! {
             figure.chart data-start=(start) data-step=(step) data-values=(values.join("|")) {
                 figcaption {
@@ -116,7 +116,7 @@ impl Timeline<'_> {
                         @let has_room = *share > NAME_WIDTH * 2.0 && (index == 0 || marks[index - 1].0 - share > NAME_WIDTH);
                         svg x=(format!("{:.1}%", share * 100.0)) { line y2="100%" {} @if has_room { text y="-5" { (name) } } }
                     } }
-                    @if series.values().next().is_none() { span.none { "No figures in this range" } }
+                    @if series.values().next().is_none() { span.none { "No data in this range" } }
                 }
                 div.axis { @if !series.0.is_empty() { (time(start)) (time(start + seconds)) } }
             }
@@ -133,12 +133,12 @@ pub(crate) fn sparkline(unit: Unit, series: &Series) -> Markup {
     } }
 }
 
-/// Adds the figures of the services with these names.
+/// Adds the metrics of the services with these names.
 pub(crate) fn sum<'a>(history: Option<&History>, names: impl IntoIterator<Item = &'a str>) -> ServiceHistory {
     let all = history.map(|history| history.services.as_slice()).unwrap_or_default();
     let mut sum = ServiceHistory::default();
     // The API sorts them by name.
-    for one in names.into_iter().filter_map(|name| all.get(all.binary_search_by(|it| it.name.as_str().cmp(name)).ok()?))
+    for one in names.into_iter().filter_map(|name| all.get(all.binary_search_by(|service| service.name.as_str().cmp(name)).ok()?))
     {
         sum.tasks.add(&one.tasks);
         sum.cpu.add(&one.cpu);

@@ -102,7 +102,7 @@ impl Screen {
                 div.results {}
             }
         };
-        document(&self.title, &[&["idiomorph.js", "page.js"], self.assets].concat(), &body)
+        document(&self.title, &[&["idiomorph.js", "dashboard.js"], self.assets].concat(), &body)
     }
 }
 
@@ -143,7 +143,7 @@ fn document(title: &str, own_assets: &[&str], body: &Markup) -> Markup {
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { (title) " · Skep" }
                 link rel="icon" href=(assets::url("icon.svg"));
-                @for name in ["tokens.css", "page.css"].iter().chain(own_assets) {
+                @for name in ["tokens.css", "dashboard.css"].iter().chain(own_assets) {
                     @if name.ends_with(".css") { link rel="stylesheet" href=(assets::url(name)); }
                     @else { script defer src=(assets::url(name)) {} }
                 }

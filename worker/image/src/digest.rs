@@ -48,7 +48,7 @@ impl Digest {
     }
 }
 
-/// Computes a [`Digest`] from the parts of some content. It uses `ring`, which is twice as fast as `sha2` on processors
+/// Computes a [`Digest`] from the parts of some content. It uses `ring`, which is twice as fast as `sha2` on CPUs
 /// without SHA instructions.
 pub struct Digester(Context);
 

@@ -80,7 +80,7 @@ pub(crate) fn teed<A, B: Send>(
     })
 }
 
-/// Lets the disk write what a file has got so far, while the processors continue. Otherwise the final sync would have
+/// Lets the disk write what a file has got so far, while the CPUs continue. Otherwise the final sync would have
 /// all of that work.
 pub(crate) fn start_writeback(file: &File) {
     // The kernel starts to write the dirty pages, and drops only the others. An error shows in the final sync.

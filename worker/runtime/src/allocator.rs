@@ -1,4 +1,4 @@
-//! The program's memory allocator.
+//! The binary's memory allocator.
 //!
 //! That of the C library needs the least memory in a small process, such as a shim or the daemon of a small cluster.
 //! With the millions of objects of a large cluster, it takes a fifth of a manager's time. So a daemon that has grown
@@ -41,7 +41,7 @@ thread_local! {
     static ALLOCATIONS: Cell<u16> = const { Cell::new(0) };
 }
 
-/// The global allocator of the program. It is that of the C library until [`Allocator::adapt`] is called.
+/// The global allocator of the binary. It is that of the C library until [`Allocator::adapt`] is called.
 /// It reports all blocks to [`skep_budget`].
 #[derive(Debug)]
 pub struct Allocator;
@@ -81,7 +81,7 @@ impl Allocator {
     }
 }
 
-/// Allocates nothing. Pages of the program's file do not count: those of a debug build alone exceed the limit.
+/// Allocates nothing. Pages of the binary's file do not count: those of a debug build alone exceed the limit.
 fn has_grown() -> bool {
     let mut buffer = [0; 128];
     let file = rustix::fs::open(c"/proc/self/statm", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());

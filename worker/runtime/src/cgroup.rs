@@ -243,7 +243,7 @@ impl Cgroups {
     }
 
     /// Moves this process into the shims' cgroup below `parent`, which is created if it is missing. Skips the cpuset
-    /// hierarchy, in which a new cgroup accepts no process before it has processors.
+    /// hierarchy, in which a new cgroup accepts no process before it has CPUs.
     pub(crate) fn join_shims(&self, parent: &Path) -> Result<(), Error> {
         if self.is_unified() {
             // Enables the memory controller for children: only they show whether swap is counted. If version 2 lacks
@@ -468,7 +468,7 @@ fn write(path: &Path, value: &str) -> Result<(), Error> {
     written.map_err(|source| Error::Io { path: path.to_owned(), source })
 }
 
-/// Copies the processors and memory nodes of the parent to each new cgroup below `mount`, because a version 1 cpuset
+/// Copies the CPUs and memory nodes of the parent to each new cgroup below `mount`, because a version 1 cpuset
 /// cgroup accepts no process without them.
 fn fill_cpuset(mount: &Path, path: &Path) -> io::Result<()> {
     let mut above = mount.to_owned();

@@ -16,7 +16,7 @@ use crate::shim::protocol::framed;
 use crate::shim::terminal;
 use crate::spec::ContainerSpec;
 
-/// The longest that the helper may take to read its request, when processors are busy.
+/// The longest that the helper may take to read its request, when CPUs are busy.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Bytes of the reason why a program can't be executed.

@@ -6,7 +6,7 @@ use crate::spec::{DeviceRate, Resources};
 pub const CPU_PERIOD: u64 = 100_000;
 /// The longest period that the kernel accepts.
 const LONGEST_CPU_PERIOD: u64 = 1_000_000;
-/// Below this share of a processor (in billionths), the default period is too short.
+/// Below this share of a CPU (in billionths), the default period is too short.
 const SMALL_SHARE: u64 = 10_000_000;
 
 /// A value to write to a file of the container's cgroup.

@@ -20,17 +20,17 @@ pub struct Usage {
     pub memory_limit: Option<u64>,
     /// Processes that the kernel has killed because memory ran out.
     pub oom_kills: u64,
-    /// The processor time that it may use in each period, and that period, in microseconds; `None` without a limit.
+    /// The CPU time that it may use in each period, and that period, in microseconds; `None` without a limit.
     pub cpu_limit: Option<(u64, u64)>,
-    /// Processor time since the container was created, in nanoseconds.
+    /// CPU time since the container was created, in nanoseconds.
     pub cpu_ns: u64,
     /// The part of `cpu_ns` in user mode.
     pub user_cpu_ns: u64,
     /// The part of `cpu_ns` in the kernel.
     pub kernel_cpu_ns: u64,
-    /// The part of `cpu_ns` on each processor. Empty with cgroups of version 2, which do not count it.
+    /// The part of `cpu_ns` on each CPU. Empty with cgroups of version 2, which do not count it.
     pub per_cpu_ns: Vec<u64>,
-    /// Periods of the processor limit in which the container ran.
+    /// Periods of the CPU limit in which the container ran.
     pub periods: u64,
     /// Periods in which it reached that limit.
     pub throttled_periods: u64,

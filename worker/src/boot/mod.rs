@@ -70,7 +70,7 @@ async fn restore(worker: &WorkerState, path: PathBuf, node_id: OwnedNodeId) {
     }
     let run_tasks = async {
         let tasks = restored.tasks().count();
-        tracing::warn!(tasks, ?waiting, "no manager answers after the boot; starting the stored tasks");
+        tracing::warn!(tasks, ?waiting, "no manager is reachable after the boot; starting the stored tasks");
         *worker.waiting.lock() = waiting;
         let update = |remote: &RemoteTasks| assign(worker, select::with_remote_tasks(&restored, &own_id, remote));
         remote_tasks::follow(worker.connector.as_ref(), select::remote_nodes(&restored, &own_id), update).await;

@@ -18,7 +18,7 @@ use crate::images::PORT;
 
 /// The time between two rounds of calls.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node may take to answer. Its processors may be busy, but the other answers wait for it.
+/// How long a node may take to answer. Its CPUs may be busy, but the other answers wait for it.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// An answer ends after this many failed calls in a row. That is enough for the restart of a daemon.
 const MAX_MISSED: u8 = 5;

@@ -21,7 +21,7 @@ pub(super) fn to_store(
     keeps_secrets: bool,
     status: impl Fn(&TaskId) -> Option<TaskStatus>,
 ) -> AssignmentChange {
-    // A router without its keys would fail the visitors that another node could serve.
+    // A router without its keys would fail the clients that another node could serve.
     let keeps_routes = keeps_secrets
         || !assignments
             .kinds()
@@ -59,8 +59,8 @@ pub(super) fn to_start(stored: &Assignments, own_id: &str) -> (Assignments, Vec<
     }
     let started = stored.edited(|kind| match &*kind {
         Kind::Task(assigned) => waits(assigned).is_none(),
-        Kind::Endpoint(it) if it.node_id == own_id => {
-            stored.task(TaskId::new(&it.task_id)).is_some_and(|assigned| waits(assigned).is_none())
+        Kind::Endpoint(endpoint) if endpoint.node_id == own_id => {
+            stored.task(TaskId::new(&endpoint.task_id)).is_some_and(|assigned| waits(assigned).is_none())
         }
         _ => true,
     });
@@ -70,7 +70,7 @@ pub(super) fn to_start(stored: &Assignments, own_id: &str) -> (Assignments, Vec<
 /// The data-path addresses of the other nodes with endpoints, by node id.
 pub(super) fn remote_nodes(restored: &Assignments, own_id: &str) -> BTreeMap<String, IpAddr> {
     let nodes = restored.kinds().filter_map(|kind| match kind {
-        Kind::Endpoint(it) if it.node_id != own_id => Some((it.node_id.clone(), it.data_path_address.parse().ok()?)),
+        Kind::Endpoint(endpoint) if endpoint.node_id != own_id => Some((endpoint.node_id.clone(), endpoint.data_path_address.parse().ok()?)),
         _ => None,
     });
     nodes.collect()
@@ -95,7 +95,7 @@ pub(crate) fn to_confirm(
     status: impl Fn(&TaskId) -> Option<TaskStatus>,
 ) -> TaskReadiness {
     // The packets of a lost node are dropped, so its connections would hang.
-    let shared: Vec<_> = assignments.peer(caller).into_iter().filter(|(_, it)| !it.lost).map(|(id, _)| id).collect();
+    let shared: Vec<_> = assignments.peer(caller).into_iter().filter(|(_, peer)| !peer.lost).map(|(id, _)| id).collect();
     let confirm = |assigned: &TaskAssignment| {
         let task = assigned.task.as_ref()?;
         let status = status(task.id()).unwrap_or_default();
@@ -106,7 +106,7 @@ pub(crate) fn to_confirm(
     assignments.tasks().filter_map(confirm).collect()
 }
 
-/// The assignments of a node that is shut out: its tasks stop, and it serves no visitor.
+/// The assignments of a node that is shut out: its tasks stop, and it serves no client.
 pub(super) fn to_stop(restored: &Assignments) -> Assignments {
     restored.edited(|kind| match kind {
         Kind::Task(assigned) => {
@@ -126,7 +126,7 @@ pub(super) fn to_stop(restored: &Assignments) -> Assignments {
 
 fn reason_to_wait(stored: &Assignments, assigned: &TaskAssignment, task: &Task) -> Option<String> {
     let spec = assigned.spec.as_ref()?;
-    let volume = spec.container().mounts.iter().find(|it| it.r#type() == MountType::Volume && !it.source.is_empty());
+    let volume = spec.container().mounts.iter().find(|mount| mount.r#type() == MountType::Volume && !mount.source.is_empty());
     // No other node takes over the directories of a global service.
     let directory = spec.container().exclusive_mounts().find(|_| task.slot != 0);
     if task.job {

@@ -30,7 +30,7 @@ pub enum FetchError {
     Address(String),
     #[error(transparent)]
     Connect(Box<dyn std::error::Error + Send + Sync>),
-    #[error("it does not answer")]
+    #[error("it is unreachable")]
     Silent,
     #[error("{0}")]
     Refused(String),

@@ -42,7 +42,7 @@ use crate::Connector;
 
 /// The port at which every node provides images to others.
 pub const PORT: u16 = skep_net_plan::NODE_PORT;
-/// How long a manager or node may take to answer, when processors are busy.
+/// How long a manager or node may take to answer, when CPUs are busy.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long nodes may take to look up a name. The user who creates a service waits for them.
 const FIND_TIMEOUT: Duration = Duration::from_secs(20);
@@ -190,7 +190,7 @@ impl Images {
             let answer = manager.find_used_images(ImageReferences { references: part.to_vec() });
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await;
             used.extend(
-                answer.map_err(|_| Status::unavailable("the manager does not answer"))??.into_inner().references,
+                answer.map_err(|_| Status::unavailable("the manager is unreachable"))??.into_inner().references,
             );
         }
         Ok(used)
@@ -287,7 +287,7 @@ impl Images {
             self.manager().ok_or_else(|| Status::unavailable("this node has no session with a manager"))?;
         let request = AuthorizeImageRequest { digest: digest.to_owned(), node_id: node_id.to_string() };
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, manager.authorize_image(request)).await;
-        answer.map_err(|_| Status::unavailable("the manager does not answer"))?.map(drop)
+        answer.map_err(|_| Status::unavailable("the manager is unreachable"))?.map(drop)
     }
 
     /// An image that has lost a layer counts as missing, so that a transfer repairs it before an update stops a task.
@@ -481,7 +481,7 @@ impl Origin for Holder {
             };
             let mut client = self.client.clone();
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.get_blob(request)).await;
-            let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not answer")));
+            let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("it is unreachable")));
             let pieces = answer.map_err(&lost)?.into_inner();
             Ok((from, answers::blob(pieces).map(move |piece| piece.map_err(&lost)).boxed()))
         })

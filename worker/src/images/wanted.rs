@@ -34,13 +34,10 @@ impl Images {
         }
         let ask = async {
             for _ in 0..MAX_UNANSWERED {
-                if let Some(mut manager) = self.manager() {
-                    match manager.get_image_trust(GetImageTrustRequest { name: pinned.to_owned() }).await {
-                        Ok(answer) => return answer.into_inner(),
-                        // A manager with an older program does not know which services are those of tokens.
-                        Err(status) if status.code() == tonic::Code::Unimplemented => return full_trust(),
-                        Err(_) => {}
-                    }
+                if let Some(mut manager) = self.manager()
+                    && let Ok(answer) = manager.get_image_trust(GetImageTrustRequest { name: pinned.to_owned() }).await
+                {
+                    return answer.into_inner();
                 }
                 tokio::time::sleep(MANAGER_RETRY_DELAY).await;
             }

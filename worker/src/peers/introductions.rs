@@ -27,7 +27,7 @@ use crate::images::PORT;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between two calls of a node that sees the data-path address. A call costs a TLS handshake.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(600);
-/// How long a node may take to answer. Its processors may be busy.
+/// How long a node may take to answer. Its CPUs may be busy.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most calls at the same time.
 const MAX_PARALLEL: usize = 32;

@@ -4,17 +4,27 @@ use crate::world::World;
 
 /// Banned words, and what to write instead. In names, `last_words` and `LastWords` count as "last words".
 const BANNED: &[(&str, &str)] = &[
+    ("a floating address", "a floating IP"),
+    ("a stamp", "a data version, a fingerprint"),
     ("afresh", "again, from scratch"),
     ("amendment", "automatic revision"),
     ("amendments", "automatic revisions"),
     ("anew", "again, or a verb such as \"recreate\""),
     ("bury", "remove, reap"),
+    ("cluster facility", "cluster backend"),
     ("dispensable", "a name that states the condition"),
+    ("everything works", "everything is healthy"),
+    ("facilities", "backends"),
+    ("facility trait", "backend trait"),
+    ("facility traits", "backend traits"),
     ("farewell", "the last message, the last assignment"),
+    ("figure", "metric, number, result"),
+    ("figures", "metrics, numbers, results"),
     ("flaw", "failed check"),
     ("flawed", "failing"),
     ("flawless", "healthy"),
     ("flaws", "failed checks"),
+    ("floating addresses", "floating IPs"),
     ("give birth", "spawn, fork"),
     ("goodbye", "the close message, stop"),
     ("hands", "the agent, the engine; as a verb: passes"),
@@ -26,33 +36,72 @@ const BANNED: &[(&str, &str)] = &[
     ("in the clear", "unencrypted"),
     ("in vain", "without success, timed out"),
     ("is calm", "a name that states the condition"),
+    ("its stamp", "its data version"),
+    ("kept content", "retained content"),
+    ("kept copies", "retained copies"),
+    ("kept copy", "retained copy"),
     ("laid at", "attributed to"),
     ("last look", "last poll"),
     ("last words", "standard error, the last message"),
+    ("lease term", "lease epoch"),
+    ("network card", "network interface"),
+    ("network cards", "network interfaces"),
     ("newcomer", "new node, new endpoint"),
     ("next look", "next poll"),
+    ("node s program", "the node's binary"),
     ("objection", "failure reason"),
+    ("older program", "older version"),
+    ("optimised program", "optimised binary"),
+    ("owner and standby", "primary and standby"),
+    ("owner of volumes", "primary"),
     ("pardoned", "ignored, allowed"),
     ("patience", "timeout, deadline"),
+    ("processor", "CPU"),
+    ("processors", "CPUs"),
     ("proven task", "verified task"),
     ("put right", "repair"),
+    ("site of a task", "volume affinity"),
+    ("skep s program", "Skep's binary"),
+    ("stamps", "data versions"),
     ("standing", "traffic state, state"),
     ("standings", "traffic states"),
+    ("static program", "static binary"),
     ("still watched", "still monitored"),
     ("stillborn", "failed before start"),
     ("stood still", "was suspended"),
     ("task is proven", "task is verified"),
     ("tasks are proven", "tasks are verified"),
+    ("the book", "the documentation"),
+    ("the floating address", "the floating IP"),
+    ("the stamp", "the data version"),
+    ("this program", "this binary, Skep, the CLI"),
     ("trial", "canary"),
     ("trials", "canaries, scenarios"),
     ("tryout", "canary request"),
     ("tryouts", "canary requests"),
     ("two looks", "two polls, two checks"),
+    ("visitor", "client, user, request"),
+    ("visitors", "clients, users, requests"),
     ("watched revision", "monitored revision"),
     ("watched until", "monitored until"),
+    ("web page", "dashboard"),
     ("whoever", "the caller, the node: name the subject"),
     ("written down", "recorded, stored"),
 ];
+
+/// Where a banned word has another meaning: the word, and a part of the path or of the line.
+const EXCEPTIONS: &[(&str, &str)] = &[
+    // The HTML element.
+    ("figure", "figure.chart"),
+    // A field of the crate procfs.
+    ("processor", "stat.processor"),
+    // Deserializers use serde's trait `Visitor`.
+    ("visitor", "cli/compose/src/model/read.rs"),
+    ("visitor", "daemon/api/src/protocol/"),
+];
+
+/// The endings of the files that are checked.
+const CHECKED: &[&str] = &[".rs", ".proto", ".md", ".js", ".mjs", ".html"];
 
 /// This file contains the banned words.
 const EXEMPT: &str = "xtask/src/tidy/words.rs";
@@ -60,11 +109,14 @@ const EXEMPT: &str = "xtask/src/tidy/words.rs";
 /// Returns an error for each banned word.
 pub(super) fn check(world: &World) -> Vec<String> {
     let mut found = Vec::new();
-    let is_checked = |path: &str| [".rs", ".proto", ".md"].iter().any(|end| path.ends_with(end)) && path != EXEMPT;
+    let is_checked = |path: &str| CHECKED.iter().any(|end| path.ends_with(end)) && path != EXEMPT;
     for file in world.files.iter().filter(|file| is_checked(&file.path)) {
         for (number, line) in file.text.lines().enumerate().filter(|(_, line)| !is_serialized_name(line)) {
             let text = separate_words(line);
             for (word, instead) in BANNED.iter().filter(|(word, _)| text.contains(&format!(" {word} "))) {
+                if is_exception(word, &file.path, line) {
+                    continue;
+                }
                 let message = format!("{}:{}: {word:?} is banned; write: {instead}", file.path, number + 1);
                 found.push(message);
             }
@@ -76,6 +128,11 @@ pub(super) fn check(world: &World) -> Vec<String> {
 /// Whether a line sets the name under which a value is stored or sent. Other versions read it, so it can't change.
 fn is_serialized_name(line: &str) -> bool {
     line.trim_start().starts_with("#[serde(rename = ")
+}
+
+/// Whether [`EXCEPTIONS`] allows a banned word in this line.
+fn is_exception(word: &str, path: &str, line: &str) -> bool {
+    EXCEPTIONS.iter().any(|(allowed, place)| *allowed == word && (path.contains(place) || line.contains(place)))
 }
 
 /// The lower-case words of a line with one space around each, also those inside of names.
@@ -110,6 +167,9 @@ mod tests {
             ("x/src/a.rs", "// The handshake of a new node renews the key.", 0),
             ("x/src/a.rs", "    #[serde(rename = \"Trial\")]", 0),
             ("x/a.proto", "// Sent in the clear.", 1),
+            ("x/a.js", "// The figures of a node.", 1),
+            ("x/src/a.rs", "let processor = 1;\nlet cpu = stat.processor;", 1),
+            ("daemon/api/src/protocol/json.rs", "// A visitor starts anew.", 1),
             ("x/a.toml", "# anew", 0),
             ("README.md", "A farewell.", 1),
             (EXEMPT, "anew", 0),

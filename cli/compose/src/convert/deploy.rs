@@ -134,7 +134,7 @@ pub(super) fn restart_policy(
     }))
 }
 
-/// Nodes do not emulate other processors, so `platform` selects the nodes.
+/// Nodes do not emulate other CPUs, so `platform` selects the nodes.
 pub(super) fn placement(service: &ComposeService) -> Result<Option<TaskSpecPlacement>> {
     let platforms = match service.platform.split('/').collect::<Vec<_>>()[..] {
         [""] | ["linux"] => None,

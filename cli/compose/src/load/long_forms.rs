@@ -128,7 +128,7 @@ impl LongForms<'_> {
         hosts(build)
     }
 
-    /// The files that this program reads for a service.
+    /// The files that Skep reads for a service.
     fn paths(&self, service: &mut Yaml) -> Result<()> {
         each_item(service, "env_file", |item| {
             let mut item = wrapped(item, "path");

@@ -31,7 +31,7 @@ pub(crate) const TABLE: &[(&str, &[&str], KeyRule)] = &[
     (
         "a service",
         &["cpu_count", "cpu_percent", "cpu_rt_period", "cpu_rt_runtime"],
-        Refused("limit the processor time with `cpus`"),
+        Refused("limit the CPU time with `cpus`"),
     ),
     ("a service", &["mem_swappiness"], Refused("limit the swap space with `memswap_limit`")),
     ("a service", &["oom_kill_disable"], Refused("protect the process with `oom_score_adj`")),

@@ -1,4 +1,4 @@
-//! Files that try to crash the program or to exhaust its memory.
+//! Files that try to crash Skep or to exhaust its memory.
 
 use serde_json::{Value, json};
 

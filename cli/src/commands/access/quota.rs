@@ -34,7 +34,7 @@ pub(crate) struct QuotaFlags {
     /// Memory of all tasks
     #[arg(long, value_name = "SIZE", group = "quotas")]
     memory: Option<String>,
-    /// Processors of all tasks
+    /// CPUs of all tasks
     #[arg(long, value_name = "NUMBER", group = "quotas")]
     cpus: Option<String>,
     /// Tasks
@@ -52,9 +52,6 @@ pub(crate) struct QuotaFlags {
     /// Longest grace period for the stop of a task
     #[arg(long, value_name = "DURATION", group = "quotas")]
     grace: Option<String>,
-    /// Disk space on each node
-    #[arg(long, value_name = "SIZE", group = "quotas")]
-    disk: Option<String>,
 }
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
@@ -65,7 +62,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 }
 
 async fn set(client: &Client, flags: QuotaFlags) -> Result<()> {
-    let QuotaFlags { stack, memory, cpus, tasks, bytes, networks, hosts, grace, disk } = flags;
+    let QuotaFlags { stack, memory, cpus, tasks, bytes, networks, hosts, grace } = flags;
     let [count, size, share, time]: [fn(&str) -> Result<i64>; 4] = [
         |text| text.parse().ok().context("use a whole number"),
         |text| Ok(parse::bytes(text)?),
@@ -79,7 +76,6 @@ async fn set(client: &Client, flags: QuotaFlags) -> Result<()> {
         ("hosts", hosts, count),
         ("memory", memory, size),
         ("bytes", bytes, size),
-        ("disk", disk, size),
         ("cpus", cpus, share),
         ("grace", grace, time),
     ] {
@@ -94,13 +90,13 @@ async fn set(client: &Client, flags: QuotaFlags) -> Result<()> {
         }
     }
     client.access().change_quotas(&stack, &change).await?;
-    for quota in client.access().quotas().await?.iter().filter(|it| it.stack == stack) {
-        if quota.limit.is_some() && quota.used > quota.limit {
+    for quota in client.access().quotas().await?.iter().filter(|quota| quota.stack == stack) {
+        if quota.limit.is_some_and(|limit| quota.used > limit) {
             warning(&format!("stack {stack} exceeds its quota \"{}\" already, and can't grow", quota.kind));
         }
     }
     if ["memory", "cpus"].iter().any(|kind| matches!(change.set.get(*kind), Some(Some(_)))) {
-        note("A task that is older than the stack's first quota or token is limited when it is replaced.");
+        note("A task that is older than the stack's first quota is limited when it is replaced.");
     }
     line(stack)
 }
@@ -109,17 +105,17 @@ async fn ls(client: &Client, stack: Option<&str>, format: Option<&str>) -> Resul
     let mut rows = client.access().quotas().await?;
     rows.retain(|row| stack.is_none_or(|stack| row.stack == stack));
     let mut table = Table::new(&rows);
-    table.column("Stack", "STACK", |it| &it.stack).essential();
-    table.column("Kind", "KIND", |it| &it.kind).essential();
-    table.column("Used", "USED", |it| it.used.map(|used| amount(it, used)).unwrap_or_default()).essential();
-    table.column("Limit", "LIMIT", |it| it.limit.map_or("unlimited".to_owned(), |limit| amount(it, limit))).essential();
-    table.column("Source", "SOURCE", |it| if it.default { "default" } else { "set" });
+    table.column("Stack", "STACK", |quota| &quota.stack).essential();
+    table.column("Kind", "KIND", |quota| &quota.kind).essential();
+    table.column("Used", "USED", |quota| amount(quota, quota.used)).essential();
+    table.column("Limit", "LIMIT", |quota| quota.limit.map_or("unlimited".to_owned(), |limit| amount(quota, limit))).essential();
+    table.column("Source", "SOURCE", |quota| if quota.default { "default" } else { "set" });
     table.print_as(format)
 }
 
 fn amount(quota: &QuotaSummary, value: u64) -> String {
     match quota.kind.as_str() {
-        "memory" | "bytes" | "disk" => human::binary_size(value as f64),
+        "memory" | "bytes" => human::binary_size(value as f64),
         "cpus" => (value as f64 / 1e9).to_string(),
         "grace" => human::duration(value.cast_signed()),
         _ => value.to_string(),

@@ -14,8 +14,8 @@ pub(super) async fn run(client: &Client, view: &usage::View) -> Result<()> {
     let Some((tab, sort)) = view.interactive().filter(|_| has_screen) else {
         return usage::show(client, view).await;
     };
-    let program = std::env::current_exe().context("the path of this program is not known")?;
+    let binary = std::env::current_exe().context("the path of this binary is not known")?;
     let node_flags = command_line::parse(std::env::args_os())?.node.flags();
-    let config = skep_top::Config { tab, sort, colors: console::colors_enabled(), program, node_flags };
+    let config = skep_top::Config { tab, sort, colors: console::colors_enabled(), binary, node_flags };
     Ok(Box::pin(skep_top::run(client, &config)).await?)
 }

@@ -12,7 +12,7 @@ use skep_common::Hinted;
 use skep_model::docker::{Node, NodeSpecRoleEnum as Role, NodeState};
 use skep_model::swarm::JoinRequest;
 
-use crate::installer::{self, PreparedMachine, ProgramFlags, SshLogin};
+use crate::installer::{self, PreparedMachine, BinaryFlags, SshLogin};
 use crate::ui::output::{error_text, join_errors};
 
 /// How long a node may take until it is ready.
@@ -32,7 +32,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "ADDRESS")]
     advertise_addr: Option<String>,
     #[command(flatten)]
-    program: ProgramFlags,
+    binary: BinaryFlags,
     /// Machines, as for ssh: root@203.0.113.5
     #[arg(required = true, value_name = "USER@HOST")]
     machines: Vec<String>,
@@ -53,7 +53,7 @@ struct JoinDetails {
 
 /// Adds machines one after the other.
 pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
-    args.program.check()?;
+    args.binary.check()?;
     installer::interruptible(Box::pin(add_all(client, &args))).await
 }
 
@@ -83,7 +83,7 @@ async fn add(client: &Client, swarm: &JoinDetails, args: &Args, machine: &str) -
     let manager = swarm.managers.first().context("this node has no address for other nodes")?;
     let host = manager.rsplit_once(':').map_or(manager.as_str(), |(host, _)| host).trim_matches(['[', ']']);
     let login = SshLogin::open(machine, &args.ssh_option).await?;
-    let machine = PreparedMachine::new(login, &args.program, host).await?;
+    let machine = PreparedMachine::new(login, &args.binary, host).await?;
     let (there, say) = (machine.client(), |text: String| machine.say(&text));
     let before = there.swarm().membership().await?;
     if !before.is_member() {

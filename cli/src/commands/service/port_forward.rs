@@ -1,4 +1,4 @@
-//! `skep service port-forward`: forwards ports of this machine to a task, through the node that this program talks to.
+//! `skep service port-forward`: forwards ports of this machine to a task, through the node that the CLI talks to.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -47,7 +47,7 @@ impl FromStr for Ports {
     }
 }
 
-/// Forwards connections until the user ends this program.
+/// Forwards connections until the user ends the CLI.
 pub(crate) async fn run(client: &Client, args: &Args) -> Result<()> {
     // Check the target now, so that an error appears before the first connection.
     find_container(client, &args.target).await?;

@@ -56,11 +56,11 @@ pub(super) async fn removal(client: &Client, stack: &str) -> Result<()> {
     };
     let continues = |why: &str| {
         let message = format!("{why}; the managers continue to remove stack {stack}");
-        Hinted::new(message, "\"skep task ls\" shows the tasks that have not stopped")
+        Hinted::new(message, "\"skep task ls\" shows the tasks that are still running")
     };
     tokio::select! {
         result = Box::pin(gone) => result,
-        () = tokio::time::sleep(REMOVAL_TIMEOUT) => bail!(continues("tasks have not stopped")),
+        () = tokio::time::sleep(REMOVAL_TIMEOUT) => bail!(continues("timed out waiting for tasks to stop")),
         _ = tokio::signal::ctrl_c() => bail!(continues("interrupted")),
     }
 }
@@ -68,10 +68,10 @@ pub(super) async fn removal(client: &Client, stack: &str) -> Result<()> {
 /// The error for a stack whose services do not all work. `state`: a clause about the stack.
 pub(super) fn with_problems(stack: &str, state: &str, problems: &[String]) -> anyhow::Error {
     let message = format!("{state}, but:\n  {}", problems.join("\n  "));
-    Hinted::new(message, format!("\"skep status {stack}\" shows whether that is still so")).into()
+    Hinted::new(message, format!("\"skep status {stack}\" shows the current state")).into()
 }
 
-/// Prints the addresses of a stack that works. The result stands, also if the node does not tell them.
+/// Prints the addresses of a healthy stack. The result stands, also if the node does not tell them.
 pub(super) async fn print_urls(client: &Client, stack: &str) -> Result<()> {
     client.stacks().get(stack).await.unwrap_or_default().urls.iter().try_for_each(output::line)
 }
@@ -80,7 +80,7 @@ pub(super) async fn print_urls(client: &Client, stack: &str) -> Result<()> {
 /// them.
 async fn critical_conditions(client: &Client, stack: &str) -> Vec<String> {
     let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
-    let critical = conditions.into_iter().filter(|it| it.object.stack == stack && it.severity == Severity::Critical);
+    let critical = conditions.into_iter().filter(|condition| condition.object.stack == stack && condition.severity == Severity::Critical);
     critical.map(|condition| condition.message).take(MAX_REMARKS).collect()
 }
 
@@ -89,7 +89,7 @@ pub(super) async fn starting_tasks(client: &Client, stack: &str) {
     let started = Instant::now();
     while started.elapsed() < START_TIMEOUT {
         let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
-        if !conditions.iter().any(|it| it.object.stack == stack && matches!(it.kind, Starting | Updating)) {
+        if !conditions.iter().any(|condition| condition.object.stack == stack && matches!(condition.kind, Starting | Updating)) {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -136,7 +136,7 @@ impl<'a> DeploymentWatcher<'a> {
         match own.result {
             DeploymentResult::Deployed if own.problems.is_empty() => {
                 let restores =
-                    own.restores.map(|to| format!(", with the content of revision {to}")).unwrap_or_default();
+                    own.restores.map(|to| format!(" (rollback to revision {to})")).unwrap_or_default();
                 // The result may be old, and does not depend on what has happened since.
                 critical_conditions(self.client, stack).await.iter().for_each(|text| output::warning(text));
                 let deployed = Tone::Good.paint("deployed");
@@ -157,22 +157,22 @@ impl<'a> DeploymentWatcher<'a> {
         let cause = self.explain(&own).await;
         let Some(rollback) = rollback else {
             let problems: String = own.problems.iter().map(|problem| format!("\n{problem}")).collect();
-            let hint = format!("the stack stays as it is; deploy a correction, or see \"skep stack history {stack}\"");
-            bail!(Hinted::new(format!("{subject} has failed: {cause}{problems}"), hint));
+            let hint = format!("the stack was not rolled back; deploy a fix, or see \"skep stack history {stack}\"");
+            bail!(Hinted::new(format!("{subject} failed: {cause}{problems}"), hint));
         };
         let to = rollback.restores.unwrap_or_default();
-        self.print(&format!("Revision {revision} has {}; rolling back to revision {to}", Tone::Bad.paint("failed")))?;
+        self.print(&format!("Revision {revision} {}; rolling back to revision {to}", Tone::Bad.paint("failed")))?;
         let (rollback, _) = self.until_end(rollback.revision).await?;
         if rollback.result != DeploymentResult::Deployed {
             let message = format!(
-                "{subject} has failed: {cause}\nthe rollback to revision {to} was not completed: {}",
+                "{subject} failed: {cause}\nthe rollback to revision {to} was not completed: {}",
                 rollback.cause
             );
-            bail!(Hinted::new(message, format!("\"skep status {stack}\" shows what works")));
+            bail!(Hinted::new(message, format!("\"skep status {stack}\" shows which services are healthy")));
         }
         let problems: String =
             rollback.problems.iter().map(|problem| format!("\nafter the rollback: {problem}")).collect();
-        let message = format!("{subject} has failed, and was rolled back to revision {to}: {cause}{problems}");
+        let message = format!("{subject} failed and was rolled back to revision {to}: {cause}{problems}");
         bail!(NotCompleted(Outcome::RolledBack, message))
     }
 
@@ -203,7 +203,7 @@ impl<'a> DeploymentWatcher<'a> {
     fn show(&mut self, progress: &StackProgress, name_width: usize) -> Result<()> {
         let StackProgress { service, waits_for, wanted, running, error } = progress;
         if !waits_for.is_empty() {
-            return self.remark(format!("{service}: waits for {}", waits_for.join(", ")));
+            return self.remark(format!("{service}: waiting for {}", waits_for.join(", ")));
         }
         if !error.is_empty() {
             self.remark(format!("{service}: {}", Tone::Bad.paint(error)))?;

@@ -17,7 +17,7 @@ use skep_common::Hinted;
 use skep_model::docker::{NodeSpecRoleEnum as Role, SwarmSpec};
 use skep_model::swarm::{InitRequest, JoinRequest, SwarmSettings};
 
-use crate::installer::{self, ProgramFlags};
+use crate::installer::{self, BinaryFlags};
 use crate::ui::output::line;
 use crate::ui::prompt;
 use flags::{AddressFlags, SettingFlags};
@@ -84,7 +84,7 @@ pub(crate) struct Init {
     #[command(flatten)]
     settings: SettingFlags,
     #[command(flatten)]
-    program: ProgramFlags,
+    binary: BinaryFlags,
     /// Install Skep on this server if it is missing, create the swarm there, and select a context for it
     #[arg(value_name = "ssh://root@SERVER", value_parser = ServerAddress::parse)]
     pub(crate) server: Option<ServerAddress>,
@@ -177,7 +177,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 }
 
 async fn init(client: &Client, args: Init) -> Result<()> {
-    ensure!(!args.program.is_given(), "--program and --release are for a server: add ssh://root@SERVER");
+    ensure!(!args.binary.is_given(), "--binary and --release are for a server: add ssh://root@SERVER");
     let (request, own) = (args.request()?, args.settings.own()?);
     let id = client.swarm().init(&request).await?;
     line(format!("Swarm initialized: current node ({id}) is now a manager.\n"))?;
@@ -192,15 +192,15 @@ async fn init(client: &Client, args: Init) -> Result<()> {
 /// Runs `init` for a server. A second run does only what the first one has not completed.
 pub(crate) async fn init_server(server: &ServerAddress, args: &Init) -> Result<()> {
     let (mut request, own) = (args.request()?, args.settings.own()?);
-    args.program.check()?;
+    args.binary.check()?;
     let context = server.context()?;
     let work = async {
-        let machine = server.prepare(&args.program).await?;
+        let machine = server.prepare(&args.binary).await?;
         let client = &machine.client();
         let membership = client.swarm().membership().await?;
         if membership.is_member() {
             let hint = "unlock it if it is locked, or let it leave that swarm: skep swarm leave, there";
-            let other = Hinted::new("the server is in a swarm already, and does not work as its manager", hint);
+            let other = Hinted::new("the server is in a swarm already, and is not an active manager of it", hint);
             ensure!(membership.control_available == Some(true), other);
             let hint = "repeat the command without them; then `skep swarm update` changes the settings";
             let unused = Hinted::new("the server is a manager already, and the flags are for a new swarm", hint);

@@ -5,7 +5,7 @@ use skep_client::{Client, NodeAddress, SshAddress};
 use skep_common::Hinted;
 
 use crate::contexts;
-use crate::installer::{PreparedMachine, ProgramFlags, SshLogin};
+use crate::installer::{PreparedMachine, BinaryFlags, SshLogin};
 use crate::ui::output::{line, warning};
 
 /// A checked `ssh://[USER@]HOST[:PORT]`.
@@ -43,23 +43,23 @@ impl ServerAddress {
     /// The context that has this address, or else a new one. Fails if its name is in use.
     pub(super) fn context(&self) -> Result<ServerContext> {
         let (Self { url, name, .. }, all) = (self, contexts::all()?);
-        if let Some(found) = all.iter().find(|it| it.host() == url && it.name != contexts::DEFAULT) {
+        if let Some(found) = all.iter().find(|context| context.host() == url && context.name != contexts::DEFAULT) {
             return Ok(ServerContext { name: found.name.clone(), exists: true });
         }
         let hint = format!("remove it, or choose a name first: skep context create NAME --docker host={url}");
         let in_use = Hinted::new(format!("context {name:?} has another address"), hint);
-        ensure!(all.iter().all(|it| it.name != *name), in_use);
+        ensure!(all.iter().all(|context| context.name != *name), in_use);
         Ok(ServerContext { name: name.clone(), exists: false })
     }
 
     /// Installs and starts Skep where that is missing. Fails unless a context can reach the daemon: the installation
     /// may use `sudo`, and a context does not.
-    pub(super) async fn prepare(&self, program: &ProgramFlags) -> Result<PreparedMachine> {
+    pub(super) async fn prepare(&self, binary: &BinaryFlags) -> Result<PreparedMachine> {
         let login = SshLogin::open(&self.target, &self.ssh_options).await?;
         let hint = "connect as root; or run this there, which gives the user the rights of root, and try again: \
                     sudo groupadd --force docker && sudo usermod --append --groups docker $USER";
         ensure!(login.may_use_socket, Hinted::new("the user is neither root nor in the group docker", hint));
-        let machine = PreparedMachine::new(login, program, "").await?;
+        let machine = PreparedMachine::new(login, binary, "").await?;
         Client::new(NodeAddress::parse(&self.url, None)?).system().version().await.with_context(|| {
             let hint = "if the group docker is newer than the daemon, run there: sudo systemctl restart skep";
             Hinted::new("the daemon runs, but this user can't reach it", hint)

@@ -149,7 +149,7 @@ pub(crate) async fn version(client: &Client, args: FormatArgs) -> Result<()> {
     line(format!(" OS/Arch:           {os}/{arch}"))
 }
 
-/// This program's architecture, with the API's name for it.
+/// This binary's architecture, with the API's name for it.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

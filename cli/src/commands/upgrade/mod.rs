@@ -1,6 +1,6 @@
-//! `skep upgrade`: replaces the program of all nodes, one after the other.
+//! `skep upgrade`: replaces the binary of all nodes, one after the other.
 //!
-//! The nodes check the new program, replace their own file, and restart their daemons, while their containers run on.
+//! The nodes check the new binary, replace their own file, and restart their daemons, while their containers run on.
 //! After each node, the command waits until the node takes part in the swarm again.
 
 mod file;
@@ -24,7 +24,7 @@ use crate::flags::parse;
 use crate::ui::output::{error_text, line};
 use crate::ui::style::Tone;
 use crate::ui::table::Table;
-use next::{Next, ProgramReport, Role, Targets, UpgradeNode, UpgradeState};
+use next::{Next, BinaryReport, Role, Targets, UpgradeNode, UpgradeState};
 use replace::{POLL_INTERVAL, REPEAT};
 
 /// How long managers may take to become ready for the next step.
@@ -33,14 +33,14 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Flags of `upgrade`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The new program, or the .tar.gz of a release; repeat it for machines of another architecture [default: this
-    /// program]
+    /// The new binary, or the .tar.gz of a release; repeat it for machines of another architecture [default: this
+    /// binary]
     #[arg(long, value_name = "FILE")]
     to: Vec<PathBuf>,
     /// Only this node, by name or ID, repeatable
     #[arg(long = "node", value_name = "NODE")]
     nodes: Vec<String>,
-    /// Only show which nodes have another program
+    /// Only show which nodes have another binary
     #[arg(long)]
     plan: bool,
     /// Format of the plan: table, json, or a template: '{{.Node}}'
@@ -54,9 +54,9 @@ pub(crate) struct Args {
 /// Upgrades the nodes of the swarm, or this node if it is in none.
 pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     let timeout = parse::duration(&args.timeout)?;
-    let programs = file::read(&args.to)?;
+    let binaries = file::read(&args.to)?;
     let targets: Targets =
-        programs.iter().map(|program| (program.architecture.to_owned(), program.digest.clone())).collect();
+        binaries.iter().map(|binary| (binary.architecture.to_owned(), binary.digest.clone())).collect();
     let mut members = read(client).await?;
     let ids = args.nodes.iter().map(|name| Ok(find(&members, name)?.id.clone())).collect::<Result<Vec<_>>>()?;
     let chosen = |member: &UpgradeNode| ids.is_empty() || ids.contains(&member.id);
@@ -69,14 +69,14 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         match next::next(&members, &targets, chosen) {
             Next::Done => break,
             Next::Replace(member) => {
-                // Replace each node's program only once. Two concurrent upgrades with different programs would never
+                // Replace each node's binary only once. Two concurrent upgrades with different binaries would never
                 // end otherwise.
                 ensure!(
                     replaced.insert(member.id.clone()),
-                    "the upgrade has stopped: {} got the program, and has another one again: is there a second upgrade?",
+                    "the upgrade has stopped: {} got the binary, and has another one again: is there a second upgrade?",
                     member.name
                 );
-                replace::run(client, &member, &programs, timeout).await?;
+                replace::run(client, &member, &binaries, timeout).await?;
                 until = Instant::now() + SETTLE_TIMEOUT;
             }
             Next::Wait(_) if Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
@@ -89,7 +89,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     let mut missing = Vec::new();
     for member in members.iter().filter(|member| chosen(member)) {
         match (member.state(&targets), &member.answer) {
-            (UpgradeState::Skipped(reason), ProgramReport::None(_)) => {
+            (UpgradeState::Skipped(reason), BinaryReport::None(_)) => {
                 missing.push(format!("{}: {reason}", member.name))
             }
             (UpgradeState::Skipped(reason), _) => line(format!("{}: not upgraded: {reason}", member.name))?,
@@ -97,12 +97,12 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         }
     }
     if !missing.is_empty() {
-        let message = format!("all other nodes have the program, but not {}", missing.join("; "));
+        let message = format!("all other nodes have the binary, but not {}", missing.join("; "));
         let hint = "run `skep upgrade` again when they are back, or remove them with `skep node rm` if they are gone";
         return Err(Hinted::new(message, hint).into());
     }
     let current = members.iter().filter(|member| member.state(&targets) == UpgradeState::Current).count();
-    line(format!("{current} of {} nodes have the program; {} got it now", members.len(), replaced.len()))
+    line(format!("{current} of {} nodes have the binary; {} got it now", members.len(), replaced.len()))
 }
 
 /// The node with this id or host name.
@@ -118,7 +118,7 @@ fn find<'a>(members: &'a [UpgradeNode], name: &str) -> Result<&'a UpgradeNode> {
     named.first().copied().with_context(|| format!("No such node: {name}"))
 }
 
-/// Reads the nodes of the swarm and their programs.
+/// Reads the nodes of the swarm and their binaries.
 async fn read(client: &Client) -> Result<Vec<UpgradeNode>> {
     let info = client.system().info().await?;
     if !info.swarm.is_some_and(|swarm| swarm.is_member()) {
@@ -148,25 +148,25 @@ async fn read_again(client: &Client, until: Instant) -> Result<Vec<UpgradeNode>>
     }
 }
 
-async fn report(client: &Client, node: Option<&str>) -> ProgramReport {
-    match client.program(node).get().await {
-        Ok(facts) => ProgramReport::Facts(facts),
-        Err(error) if error.is_not_found() => ProgramReport::Unsupported,
-        Err(error) => ProgramReport::None(error_text(&error.into())),
+async fn report(client: &Client, node: Option<&str>) -> BinaryReport {
+    match client.binary(node).get().await {
+        Ok(facts) => BinaryReport::Facts(facts),
+        Err(error) if error.is_not_found() => BinaryReport::Unsupported,
+        Err(error) => BinaryReport::None(error_text(&error.into())),
     }
 }
 
-const CURRENT: &str = "has the program";
+const CURRENT: &str = "has the binary";
 const OUTDATED: &str = "to be replaced";
 const BLOCKED: &str = "stops the upgrade";
 
 fn print_plan(members: &[&UpgradeNode], targets: &Targets, format: Option<&str>) -> Result<()> {
-    let version = |member: &&UpgradeNode| member.facts().map_or("unknown".to_owned(), |it| it.version.to_string());
+    let version = |member: &&UpgradeNode| member.facts().map_or("unknown".to_owned(), |facts| facts.version.to_string());
     let mut table = Table::new(members);
     table.column("Node", "NODE", |member| &member.name).essential();
     table.column("Role", "ROLE", |member| member.role);
     table.column("Version", "VERSION", version).shortens_to(12);
-    table.column("Program", "PROGRAM", |member| step(member, targets)).essential().shortens_to(48).tone(step_tone);
+    table.column("Binary", "BINARY", |member| step(member, targets)).essential().shortens_to(48).tone(step_tone);
     table.print_as(format)
 }
 

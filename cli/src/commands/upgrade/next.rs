@@ -1,4 +1,4 @@
-//! Decides which node gets the new program next: workers first, then managers, and the leader at the end. Pure.
+//! Decides which node gets the new binary next: workers first, then managers, and the leader at the end. Pure.
 //!
 //! The decision needs only what the nodes report now. So an upgrade that was interrupted continues when the command
 //! runs again.
@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use skep_model::program::ProgramFacts;
+use skep_model::binary::BinaryFacts;
 
 /// The role of a node. The variants are in the order of the upgrade.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -18,11 +18,11 @@ pub(super) enum Role {
     Leader,
 }
 
-/// A node's report about its program.
+/// A node's report about its binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ProgramReport {
-    Facts(ProgramFacts),
-    /// The node's program is too old to be replaced by this command.
+pub(super) enum BinaryReport {
+    Facts(BinaryFacts),
+    /// The node's binary is too old to be replaced by this command.
     Unsupported,
     /// The error of the request.
     None(String),
@@ -35,21 +35,21 @@ pub(super) struct UpgradeNode {
     pub(super) id: Option<String>,
     pub(super) name: String,
     pub(super) role: Role,
-    pub(super) answer: ProgramReport,
+    pub(super) answer: BinaryReport,
 }
 
-/// The digests of the new programs by architecture.
+/// The digests of the new binaries by architecture.
 pub(super) type Targets = BTreeMap<String, String>;
 
 /// The upgrade state of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum UpgradeState {
-    /// The node runs the new program.
+    /// The node runs the new binary.
     Current,
     Outdated,
     /// The node is skipped, for this reason.
     Skipped(String),
-    /// The node's program can't be replaced, for this reason. The upgrade must stop.
+    /// The node's binary can't be replaced, for this reason. The upgrade must stop.
     Blocked(String),
 }
 
@@ -64,31 +64,31 @@ pub(super) enum Next {
 }
 
 impl UpgradeNode {
-    /// Compares the node's program with the new one.
+    /// Compares the node's binary with the new one.
     pub(super) fn state(&self, targets: &Targets) -> UpgradeState {
         match &self.answer {
-            ProgramReport::Facts(facts) => match targets.get(&facts.architecture) {
+            BinaryReport::Facts(facts) => match targets.get(&facts.architecture) {
                 Some(target) if *target == facts.digest => UpgradeState::Current,
                 _ if facts.refuses => UpgradeState::Skipped("its settings do not allow it (allow-upgrade = false)".to_owned()),
                 Some(_) => UpgradeState::Outdated,
                 None => UpgradeState::Blocked(format!(
-                    "it is {}, and none of the given programs is: add --to with the one for this architecture",
+                    "it is {}, and none of the given binaries is: add --to with the one for this architecture",
                     facts.architecture
                 )),
             },
-            ProgramReport::Unsupported => UpgradeState::Blocked(
+            BinaryReport::Unsupported => UpgradeState::Blocked(
                 "its version of Skep can't be replaced by this command: install the new one there yourself, this one time".to_owned(),
             ),
-            ProgramReport::None(error) if self.role == Role::Worker => UpgradeState::Skipped(error.clone()),
-            ProgramReport::None(error) => UpgradeState::Blocked(error.clone()),
+            BinaryReport::None(error) if self.role == Role::Worker => UpgradeState::Skipped(error.clone()),
+            BinaryReport::None(error) => UpgradeState::Blocked(error.clone()),
         }
     }
 
     /// What the node has reported, if it has answered.
-    pub(super) fn facts(&self) -> Option<&ProgramFacts> {
+    pub(super) fn facts(&self) -> Option<&BinaryFacts> {
         match &self.answer {
-            ProgramReport::Facts(facts) => Some(facts),
-            ProgramReport::Unsupported | ProgramReport::None(_) => None,
+            BinaryReport::Facts(facts) => Some(facts),
+            BinaryReport::Unsupported | BinaryReport::None(_) => None,
         }
     }
 
@@ -110,8 +110,8 @@ pub(super) fn next(members: &[UpgradeNode], targets: &Targets, chosen: impl Fn(&
         match member.state(targets) {
             UpgradeState::Current | UpgradeState::Skipped(_) => {}
             // The manager may be restarting.
-            UpgradeState::Blocked(reason) if matches!(member.answer, ProgramReport::None(_)) => {
-                return Next::Wait(format!("{}, a manager, does not answer: {reason}", member.name));
+            UpgradeState::Blocked(reason) if matches!(member.answer, BinaryReport::None(_)) => {
+                return Next::Wait(format!("{}, a manager, is unreachable: {reason}", member.name));
             }
             UpgradeState::Blocked(reason) => return Next::Stop(format!("{}: {reason}", member.name)),
             UpgradeState::Outdated => {
@@ -133,23 +133,23 @@ pub(super) fn next(members: &[UpgradeNode], targets: &Targets, chosen: impl Fn(&
 
 #[cfg(test)]
 mod tests {
-    use skep_model::program::ManagerFacts;
+    use skep_model::binary::ManagerFacts;
 
     use super::*;
 
     fn member(name: &str, role: Role, digest: &str) -> UpgradeNode {
         let manager = (role != Role::Worker).then_some(ManagerFacts { cluster_wire_version: 1, in_step: true });
-        let facts = ProgramFacts {
+        let facts = BinaryFacts {
             digest: digest.to_owned(),
             architecture: "x86_64".to_owned(),
             manager,
-            ..ProgramFacts::default()
+            ..BinaryFacts::default()
         };
-        UpgradeNode { id: Some(name.to_owned()), name: name.to_owned(), role, answer: ProgramReport::Facts(facts) }
+        UpgradeNode { id: Some(name.to_owned()), name: name.to_owned(), role, answer: BinaryReport::Facts(facts) }
     }
 
-    fn with(mut member: UpgradeNode, change: impl Fn(&mut ProgramFacts)) -> UpgradeNode {
-        if let ProgramReport::Facts(facts) = &mut member.answer {
+    fn with(mut member: UpgradeNode, change: impl Fn(&mut BinaryFacts)) -> UpgradeNode {
+        if let BinaryReport::Facts(facts) = &mut member.answer {
             change(facts);
         }
         member
@@ -181,19 +181,19 @@ mod tests {
     fn a_node_that_can_not_be_replaced_is_skipped_or_stops_the_upgrade() {
         let targets = Targets::from([("x86_64".to_owned(), "new".to_owned())]);
         let silent =
-            |role| UpgradeNode { answer: ProgramReport::None("no answer".to_owned()), ..member("a", role, "old") };
+            |role| UpgradeNode { answer: BinaryReport::None("no answer".to_owned()), ..member("a", role, "old") };
         let worker = || member("a", Role::Worker, "old");
         let manager = || member("b", Role::Manager, "old");
         let behind = || with(member("a", Role::Leader, "new"), |facts| facts.manager = Some(ManagerFacts::default()));
         for (members, expected) in [
             (vec![silent(Role::Worker), manager()], "replace b"),
-            (vec![silent(Role::Manager), manager()], "wait: a, a manager, does not answer"),
+            (vec![silent(Role::Manager), manager()], "wait: a, a manager, is unreachable"),
             (vec![with(worker(), |facts| facts.refuses = true), manager()], "replace b"),
             (
                 vec![with(worker(), |facts| facts.architecture = "aarch64".to_owned()), manager()],
                 "stop: a: it is aarch64",
             ),
-            (vec![UpgradeNode { answer: ProgramReport::Unsupported, ..worker() }, manager()], "stop: a: its version"),
+            (vec![UpgradeNode { answer: BinaryReport::Unsupported, ..worker() }, manager()], "stop: a: its version"),
             (vec![behind(), manager()], "wait: b can't restart while the manager a is not in step"),
             (vec![behind(), worker()], "replace a"),
         ] {

@@ -1,4 +1,4 @@
-//! Replaces the program of one node, and waits until the node takes part in the swarm again.
+//! Replaces the binary of one node, and waits until the node takes part in the swarm again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use skep_client::nodes::NodeExt as _;
 use skep_client::{Client, Error, Filters};
 use skep_common::Hinted;
 use skep_model::docker::{NodeState, TaskState};
-use skep_model::program::ProgramFacts;
+use skep_model::binary::BinaryFacts;
 use skep_model::task::Task;
 use tokio::time::Instant;
 
-use super::file::NewProgram;
+use super::file::NewBinary;
 use super::next::{Role, UpgradeNode};
 use crate::ui::bars::Bars;
 use crate::ui::output::{error_text, line};
@@ -23,29 +23,29 @@ use crate::ui::style::printable;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The hint for an upgrade that has stopped.
 pub(super) const REPEAT: &str = "run `skep upgrade` again afterwards: it continues with the nodes that are left";
-/// The size of the parts in which the program is sent, in bytes.
+/// The size of the parts in which the binary is sent, in bytes.
 const PART: usize = 256 << 10;
-/// Time limit for uploading the program to one node, long enough for a slow connection.
+/// Time limit for uploading the binary to one node, long enough for a slow connection.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(900);
-/// A daemon that got a new program stops within this time. If it answers later, a broken upload has not reached it.
+/// A daemon that got a new binary stops within this time. If it answers later, a broken upload has not reached it.
 const RESTART_TIME: Duration = Duration::from_secs(30);
 
-/// Replaces the program of a node. `timeout`: how long the node may take to come back.
+/// Replaces the binary of a node. `timeout`: how long the node may take to come back.
 pub(super) async fn run(
     client: &Client,
     member: &UpgradeNode,
-    programs: &[NewProgram],
+    binaries: &[NewBinary],
     timeout: Duration,
 ) -> Result<()> {
     let Some(before) = member.facts() else { return Ok(()) };
     let (name, bars) = (&member.name, Bars::stderr());
-    let program = programs.iter().find(|program| program.architecture == before.architecture);
-    let program = program.context("there is no program for the architecture of the node")?;
+    let binary = binaries.iter().find(|binary| binary.architecture == before.architecture);
+    let binary = binary.context("there is no binary for the architecture of the node")?;
     let running = tasks(client, member).await?.into_iter().filter(|task| task.status.state == TaskState::RUNNING);
     let running: BTreeSet<String> = running.map(|task| task.id).collect();
     line(format!("{name}: replacing Skep {}", before.version))?;
     let begun = Instant::now();
-    let broken = match upload(client, member, program, &bars).await {
+    let broken = match upload(client, member, binary, &bars).await {
         Err(error) if matches!(error.downcast_ref(), Some(Error::Response { .. })) => {
             bail!(Hinted::new(format!("the upgrade has stopped at {name}: {}", error_text(&error)), REPEAT))
         }
@@ -54,7 +54,7 @@ pub(super) async fn run(
     };
     let (sent, spinner) = (Instant::now(), bars.spinner(format!("{name}: restarting")));
     let missing = loop {
-        let missing = match returned(client, member, &program.digest, &running).await {
+        let missing = match returned(client, member, &binary.digest, &running).await {
             Ok(now) => {
                 drop(spinner);
                 return line(format!(
@@ -66,12 +66,12 @@ pub(super) async fn run(
             Err(error) => error_text(&error),
         };
         spinner.set_message(printable(missing.lines().next().unwrap_or_default()));
-        // The advice below would be wrong: `.previous` is still the program from before the last upgrade.
+        // The advice below would be wrong: `.previous` is still the binary from before the last upgrade.
         if let Some(error) = &broken
             && sent.elapsed() > RESTART_TIME.min(timeout)
-            && client.program(member.id.as_deref()).get().await.is_ok_and(|now| now.digest == before.digest)
+            && client.binary(member.id.as_deref()).get().await.is_ok_and(|now| now.digest == before.digest)
         {
-            let message = format!("the upgrade has stopped: {name} did not get the program: {}", error_text(error));
+            let message = format!("the upgrade has stopped: {name} did not get the binary: {}", error_text(error));
             bail!(Hinted::new(message, REPEAT));
         }
         if sent.elapsed() > timeout {
@@ -82,37 +82,37 @@ pub(super) async fn run(
     let (seconds, path, disk) = (timeout.as_secs_f64(), &before.path, before.version.disk_version);
     let message = format!("the upgrade has stopped: {name} did not come back within {seconds} s: {missing}");
     let hint = format!(
-        "the log of its daemon shows why. If `skep --version` of the new program shows disk {disk} too, you can go \
+        "the log of its daemon shows why. If `skep --version` of the new binary shows disk {disk} too, you can go \
          back to the old one. Run on {name}: mv {path}.previous {path} && systemctl reset-failed skep && \
          systemctl restart skep"
     );
     bail!(Hinted::new(message, hint))
 }
 
-/// Sends the program, and shows the progress on a terminal.
-async fn upload(client: &Client, member: &UpgradeNode, program: &NewProgram, bars: &Bars) -> Result<()> {
-    let bar = bars.bytes(format!("{}: sending", member.name), Some(program.bytes.len() as u64));
+/// Sends the binary, and shows the progress on a terminal.
+async fn upload(client: &Client, member: &UpgradeNode, binary: &NewBinary, bars: &Bars) -> Result<()> {
+    let bar = bars.bytes(format!("{}: sending", member.name), Some(binary.bytes.len() as u64));
     // The connection may outlive this call, and must not keep the bar on the screen.
-    let (bytes, weak) = (program.bytes.clone(), bar.downgrade());
+    let (bytes, weak) = (binary.bytes.clone(), bar.downgrade());
     let parts = (0..bytes.len()).step_by(PART).map(move |start| {
         if let Some(bar) = weak.upgrade() {
             bar.set_position(start as u64);
         }
         Ok(bytes.slice(start..bytes.len().min(start + PART)))
     });
-    let upload = client.program(member.id.as_deref()).replace(&program.digest, stream::iter(parts));
+    let upload = client.binary(member.id.as_deref()).replace(&binary.digest, stream::iter(parts));
     Ok(tokio::time::timeout(UPLOAD_TIMEOUT, upload).await.context("the upload took too long")??)
 }
 
-/// Checks whether a node runs the new program and takes part in the swarm again. `running`: the tasks that ran before.
+/// Checks whether a node runs the new binary and takes part in the swarm again. `running`: the tasks that ran before.
 async fn returned(
     client: &Client,
     member: &UpgradeNode,
     digest: &str,
     running: &BTreeSet<String>,
-) -> Result<ProgramFacts> {
-    let now = client.program(member.id.as_deref()).get().await?;
-    ensure!(now.digest == digest, "its daemon still runs the old program");
+) -> Result<BinaryFacts> {
+    let now = client.binary(member.id.as_deref()).get().await?;
+    ensure!(now.digest == digest, "its daemon still runs the old binary");
     let Some(id) = &member.id else { return Ok(now) };
     ensure!(now.connected, "it has no session with a manager");
     ensure!(now.manager.as_ref().is_none_or(|manager| manager.in_step), "its manager is not in step with the others");

@@ -61,7 +61,7 @@ pub(super) async fn run(client: &Client, args: &ListArgs, all: bool) -> Result<(
         false => Some(Vec::new()),
     };
     if all && known.is_none() {
-        warning("the managers do not answer: the list lacks states, sizes, users, and missing volumes");
+        warning("the managers are unreachable: the list lacks states, sizes, users, and missing volumes");
     }
     let known = known.unwrap_or_default();
     let rows = rows(&list.volumes, &known, shows_swarm && args.filters.is_empty());
@@ -98,7 +98,7 @@ const SWARM_FIELDS: [&str; 5] = [".Standby", ".Node", ".State", ".Size", ".Users
 fn rows<'a>(listed: &'a [Volume], known: &'a [SwarmVolume], with_others: bool) -> Vec<VolumeRow<'a>> {
     let is_same = |volume: &Volume, known: &SwarmVolume| match volume.name.split_once('/') {
         // A node can have a new volume beside its copy from before a move.
-        _ if known.state == VolumeState::Kept => false,
+        _ if known.state == VolumeState::Retained => false,
         Some((node, name)) => name == known.name && (node == known.node || node == known.node_id),
         None => known.is_here && volume.name == known.name,
     };
@@ -112,7 +112,7 @@ fn rows<'a>(listed: &'a [Volume], known: &'a [SwarmVolume], with_others: bool) -
     rows.extend(others.map(|known| {
         // These are the names that `volume rm` takes.
         let has_no_files = known.state == VolumeState::Missing || known.name.contains(':');
-        let name = if (known.is_here && known.state != VolumeState::Kept) || has_no_files {
+        let name = if (known.is_here && known.state != VolumeState::Retained) || has_no_files {
             known.name.clone()
         } else {
             format!("{}/{}", known.node, known.name)
@@ -124,6 +124,10 @@ fn rows<'a>(listed: &'a [Volume], known: &'a [SwarmVolume], with_others: bool) -
 
 /// The state of a volume. One that is ready has its worst condition instead.
 fn state_of(volume: &SwarmVolume, health: Option<&HealthColumn>) -> Value {
+    if volume.state == VolumeState::Retained {
+        // The API has an older name for this state.
+        return Value::from("retained");
+    }
     let health = health.filter(|_| volume.state == VolumeState::Ready);
     let worst = health.and_then(|health| HealthColumn::worst(health.conditions(SubjectKind::Volume, &volume.name)));
     worst.map_or_else(|| json!(volume.state), Value::from)

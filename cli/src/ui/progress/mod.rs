@@ -49,7 +49,7 @@ pub(crate) enum Operation {
     Rebalance,
 }
 
-/// The outcome of a change that was not completed, with the program's exit status. The worst outcome comes first.
+/// The outcome of a change that was not completed, with the CLI's exit status. The worst outcome comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Outcome {
     Failed = 1,
@@ -197,7 +197,7 @@ impl<'a> Wait<'a> {
                 Err(error) if error.is_temporary() => {
                     if unreachable_since.get_or_insert_with(Instant::now).elapsed() > RECONNECT_TIMEOUT {
                         let name = self.service.spec.name();
-                        let unknown = format!("the result of the change of service {name} is not known");
+                        let unknown = format!("the result of updating service {name} is unknown");
                         return Err(anyhow::Error::new(error).context(unknown));
                     }
                     tokio::time::sleep(POLL_INTERVAL).await;
@@ -213,7 +213,7 @@ impl<'a> Wait<'a> {
         let is_rolled_back =
             matches!(update_state(progress), Some(UpdateState::ROLLBACK_COMPLETED | UpdateState::ROLLBACK_PAUSED));
         if is_rolled_back && self.is_undone(progress).await {
-            let why = format!("service rolled back: {}", self.rollback.as_deref().unwrap_or("its update has failed"));
+            let why = format!("service rolled back: {}", self.rollback.as_deref().unwrap_or("its update failed"));
             let why = failure::explain(self.client, &self.service.id, why).await;
             bail!(NotCompleted(Outcome::RolledBack, format!("{why}\n{tasks}")));
         }
@@ -312,15 +312,15 @@ fn stop_reason(Progress { stopped, tasks, .. }: &Progress) -> Option<String> {
 fn unplaced_text(service: &str, Progress { running, wanted, unplaced, .. }: &Progress) -> String {
     let lines: String = unplaced.iter().map(|task| format!("\n  {}: {}", task.name, task.reason)).collect();
     let wanted = (*wanted).max(running + unplaced.len() as u64);
-    let text = format!("service {service} is incomplete: {running} of {wanted} tasks run as specified{lines}");
-    let hint = "the cluster continues as soon as a node is suitable; change the nodes, or the replicas, constraints or reservations";
+    let text = format!("service {service} is incomplete: {running}/{wanted} tasks are up to date and running{lines}");
+    let hint = "the tasks start as soon as a node is suitable; add a node, or change replicas, constraints or reservations";
     Hinted::new(text, hint).to_string()
 }
 
 fn completion(tasks: u64) -> String {
     match tasks {
-        1 => "The task completed; its restart policy does not start it again".to_owned(),
-        tasks => format!("All {tasks} tasks completed; their restart policy does not start them again"),
+        1 => "The task completed; its restart policy does not restart it".to_owned(),
+        tasks => format!("All {tasks} tasks completed; their restart policy does not restart them"),
     }
 }
 

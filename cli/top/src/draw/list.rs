@@ -1,4 +1,4 @@
-//! Draws a list. A narrow screen has fewer columns, and a wide one has a graph for each figure.
+//! Draws a list. A narrow screen has fewer columns, and a wide one has a graph for each metric.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -46,7 +46,7 @@ impl Field {
         matches!(self, Self::CpuGraph | Self::MemoryGraph | Self::NetworkGraph)
     }
 
-    fn is_figure(self) -> bool {
+    fn is_metric(self) -> bool {
         matches!(self, Self::Count | Self::Cpu | Self::Memory | Self::Network | Self::Requests | Self::Disk)
     }
 
@@ -67,7 +67,7 @@ impl Field {
     }
 
     fn cell(self, row: &ListRow, width: u16) -> Line<'static> {
-        let figure = |value: Option<f64>, text: fn(f64) -> String| value.map_or("–".dim(), |it| text(it).into());
+        let metric = |value: Option<f64>, text: fn(f64) -> String| value.map_or("–".dim(), |number| text(number).into());
         let graph = |series, min_scale| sparkline(series, width.into(), min_scale).dim();
         // The top is above the highest value, or constant memory would fill the whole graph.
         let peak_memory = row.trends.memory.values().fold(0.0, f32::max);
@@ -77,18 +77,18 @@ impl Field {
             Self::State => return marked(row.mark, &row.state),
             Self::Count => Span::raw(row.count.clone()),
             Self::Node => foreign(&row.node),
-            Self::Cpu => figure(row.cpu, |cpu| format!("{cpu:.*}%", usize::from(cpu < 999.0))),
-            Self::Memory => figure(row.memory, binary_size),
-            Self::Network => figure(row.network, |bytes| decimal_size(bytes.round())),
-            Self::Requests => figure(row.requests, |rate| format!("{rate:.*}", usize::from(rate < 99.0))),
-            Self::Disk => figure(row.disk, |percent| format!("{percent:.0}%")),
+            Self::Cpu => metric(row.cpu, |cpu| format!("{cpu:.*}%", usize::from(cpu < 999.0))),
+            Self::Memory => metric(row.memory, binary_size),
+            Self::Network => metric(row.network, |bytes| decimal_size(bytes.round())),
+            Self::Requests => metric(row.requests, |rate| format!("{rate:.*}", usize::from(rate < 99.0))),
+            Self::Disk => metric(row.disk, |percent| format!("{percent:.0}%")),
             Self::CpuGraph => graph(&row.trends.cpu, cpu_scale),
             Self::MemoryGraph => graph(&row.trends.memory, memory_scale),
             Self::NetworkGraph => graph(&row.trends.network, MIN_NETWORK_SCALE),
         })
     }
 
-    /// Figures have fixed widths, so that columns do not move with each answer. 0: no row has a value.
+    /// Numbers have fixed widths, so that columns do not move with each answer. 0: no row has a value.
     fn width(self, rows: &[ListRow]) -> u16 {
         let longest = |text: fn(&ListRow) -> &str, max: usize| {
             rows.iter().map(|row| Span::raw(text(row)).width()).max().unwrap_or(0).min(max) as u16
@@ -113,16 +113,16 @@ fn columns(app: &App, room: u16) -> Vec<(Field, u16)> {
     use Field::*;
     let place = if app.tab == Tab::Tasks { Node } else { Count };
     let all = [Name, State, place, Cpu, CpuGraph, Memory, MemoryGraph, Network, NetworkGraph, Requests, Disk];
-    let mut columns: Vec<_> = all.into_iter().map(|it| (it, it.width(&app.rows))).filter(|it| it.1 > 0).collect();
+    let mut columns: Vec<_> = all.into_iter().map(|column| (column, column.width(&app.rows))).filter(|sized| sized.1 > 0).collect();
     let needed = |columns: &[(Field, u16)]| columns.iter().map(|(_, width)| width + GAP).sum::<u16>();
-    // The graph of the figure that sorts the list stays longest.
+    // The graph of the metric that sorts the list stays longest.
     let [first, second, last] = match app.sort {
         SortKey::Cpu | SortKey::Name => [NetworkGraph, MemoryGraph, CpuGraph],
         SortKey::Memory => [NetworkGraph, CpuGraph, MemoryGraph],
         SortKey::Network => [MemoryGraph, CpuGraph, NetworkGraph],
     };
     let traffic = if app.sort == SortKey::Network { Memory } else { Network };
-    // A column that does not fit would lose the first digits of its figures.
+    // A column that does not fit would lose the first digits of its numbers.
     for field in [first, second, traffic, Name, last, Requests, Disk, place, Network, Memory, Cpu] {
         let excess = needed(&columns).saturating_sub(room);
         if field == Name {
@@ -148,7 +148,7 @@ pub(super) fn table(frame: &mut Frame<'_>, app: &App, area: Rect) {
     let cells = |cell: &dyn Fn(Field, u16) -> Line<'static>| {
         Row::new(columns.iter().map(|&(field, width)| {
             let line = shortened(cell(field, width), width);
-            if field.is_figure() { line.right_aligned() } else { line }
+            if field.is_metric() { line.right_aligned() } else { line }
         }))
     };
     let visible = app.rows.iter().skip(app.first).take(rows_area.height.into());

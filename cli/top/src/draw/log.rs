@@ -41,7 +41,7 @@ pub(super) fn lines(frame: &mut Frame<'_>, pane: &LogPane, inventory: &Inventory
         let text = match pane.filter.is_empty() {
             false => "No line matches the filter.",
             true if missing_nodes(pane, inventory).is_empty() => "The log is empty.",
-            true => "A node with this log does not answer.",
+            true => "A node with this log is unreachable.",
         };
         return frame.render_widget(text.dim(), area);
     }

@@ -1,4 +1,4 @@
-//! Says in words whether the cluster is healthy, and which figures are old or missing.
+//! Says in words whether the cluster is healthy, and which metrics are old or missing.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ pub(super) fn headline(observed: &Observed, now: Instant) -> Line<'static> {
 }
 
 fn verdict(report: &HealthReport) -> (Mark, &'static str, String) {
-    let problems: Vec<_> = report.conditions.iter().filter(|it| it.severity != Severity::Notice).collect();
+    let problems: Vec<_> = report.conditions.iter().filter(|condition| condition.severity != Severity::Notice).collect();
     let Some(first) = problems.first() else {
         if !report.current || !report.healthy {
             return (Mark::Warning, "health unknown", "the managers have not confirmed the state".to_owned());
@@ -69,14 +69,14 @@ pub(super) fn notes(app: &App, width: u16) -> Vec<Line<'static>> {
         (None, missing) => Some(format!("history is missing: {}", missing.join("; "))),
     };
     let without_history = observed.history.failure.as_ref().filter(|_| app.tab != Tab::Tasks);
-    let figures = match (observed.failure(), missing, without_history) {
+    let metrics = match (observed.failure(), missing, without_history) {
         (Some(failure), ..) => wrapped(Mark::Bad, &failure.to_string(), width),
         _ if app.log.is_some() => Vec::new(),
         (None, Some(missing), _) => vec![marked(Mark::Warning, &missing)],
         (None, None, Some(failure)) => vec![marked(Mark::Neutral, &format!("sums of containers only: {failure}"))],
         (None, None, None) => Vec::new(),
     };
-    figures.into_iter().chain(app.notice.iter().flat_map(|notice| wrapped(Mark::Warning, notice, width))).collect()
+    metrics.into_iter().chain(app.notice.iter().flat_map(|notice| wrapped(Mark::Warning, notice, width))).collect()
 }
 
 /// An error has its cause at the end, so it gets several lines.

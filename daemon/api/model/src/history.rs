@@ -41,7 +41,7 @@ pub struct History {
     pub nodes: Vec<NodeHistory>,
     /// The sums of these nodes for each service that had a task or a request, by name.
     pub services: Vec<ServiceHistory>,
-    /// A sentence for each node whose figures are missing.
+    /// A sentence for each node whose metrics are missing.
     pub missing: Vec<String>,
 }
 
@@ -74,7 +74,7 @@ pub struct NodeHistory {
     pub sent: Series,
 }
 
-/// What all tasks of a service have used together. A replaced task stays in the figures of its time.
+/// What all tasks of a service have used together. A replaced task stays in the metrics of its time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceHistory {

@@ -14,7 +14,7 @@ pub mod history;
 pub mod import;
 pub mod moves;
 pub mod notifications;
-pub mod program;
+pub mod binary;
 pub mod recovery;
 pub mod routes;
 pub mod service;

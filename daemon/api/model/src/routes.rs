@@ -85,8 +85,9 @@ pub struct RouteSettings {
     pub access_log: Option<bool>,
     /// Whether only nodes with the label `skep.router=true` run a router.
     pub labelled_nodes_only: Option<bool>,
-    /// An IPv4 address that one node with a working router has at a time.
-    pub floating_address: Option<String>,
+    /// An IPv4 address that one node with a healthy router has at a time.
+    #[serde(rename = "FloatingAddress")]
+    pub floating_ip: Option<String>,
     /// The name of the node that has this address now. Ignored in a change.
     pub floating_node: Option<String>,
 }
@@ -111,15 +112,15 @@ impl fmt::Debug for ExternalAccount {
 /// The body of `POST /page`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct PageRequest {
-    /// The host name under which the routers serve the web page.
+pub struct DashboardRequest {
+    /// The host name under which the routers serve the dashboard.
     pub host: String,
 }
 
-/// The service that serves the web page.
+/// The service that serves the dashboard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct PageService {
+pub struct DashboardService {
     /// The id of the service.
     #[serde(rename = "ID")]
     pub id: String,

@@ -16,14 +16,14 @@ use serde_json::{Map, Value};
 use skep_engine::spec::SERVICE_LABEL;
 use skep_model::history::History;
 use skep_model::volume::{Volume, VolumeList};
-use skep_plan::access::{HIDDEN, Permit, Right, hide_variable};
 use skep_proto::STACK_LABEL;
 use skep_proto::v1::Rights;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
+use skep_admission::access::{HIDDEN, Permit, Right, hide_variable};
 
 use crate::ApiError;
-use crate::facilities::Authority;
+use crate::backends::Authority;
 
 /// Size limit of an answer in bytes: a list of 50,000 containers.
 const MAX_DOCUMENT: usize = 128 << 20;
@@ -94,9 +94,9 @@ pub(super) async fn containers(permit: &Permit, limit: usize, response: Response
     .await
 }
 
-/// The figures of services. Those of whole nodes are visible, as the nodes are.
+/// The metrics of services. Those of whole nodes are visible, as the nodes are.
 pub(super) async fn history(permit: &Permit, response: Response) -> Result<Response, ApiError> {
-    edit(response, |history: &mut History| history.services.retain(|it| permit.sees_service_named(&it.name))).await
+    edit(response, |history: &mut History| history.services.retain(|service| permit.sees_service_named(&service.name))).await
 }
 
 /// The details of a container of `stack`.

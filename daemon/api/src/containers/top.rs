@@ -52,7 +52,7 @@ const COLUMNS: &[Column] = &[
     ("priority", "PRI", |p, _| p.priority.to_string()),
     ("pri", "PRI", |p, _| (39 - p.priority).to_string()),
     ("opri", "PRI", |p, _| (60 + p.priority).to_string()),
-    ("psr", "PSR", |p, _| p.processor.to_string()),
+    ("psr", "PSR", |p, _| p.last_cpu.to_string()),
     ("sz", "SZ", |p, _| (p.memory.virtual_kib / 4).to_string()),
     // Unknown values are shown as a dash, as in ps.
     ("addr", "ADDR", |_, _| "-".to_owned()),

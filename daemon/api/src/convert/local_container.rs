@@ -19,7 +19,7 @@ use super::{Error, container_spec, lossless, map_in, write};
 
 /// Default network of containers.
 const DEFAULT_NETWORK: &str = "bridge";
-/// Maximum number of masked or read-only paths, each of which is a mount. Docker masks one path for each processor.
+/// Maximum number of masked or read-only paths, each of which is a mount. Docker masks one path for each CPU.
 const MAX_PATHS: usize = 1024;
 
 /// Converts a create request. `name` may be empty.

@@ -63,7 +63,7 @@ pub(crate) fn warnings(body: &ContainerCreateBody) -> Vec<String> {
     ports.into_iter().chain(killer).collect()
 }
 
-/// Refuses to change a limit of processor time in one unit if it was set in another one.
+/// Refuses to change a limit of CPU time in one unit if it was set in another one.
 pub(crate) fn cpu_conflicts(before: &HostConfig, change: &HostConfig) -> Result<(), Error> {
     let given = |number: Option<i64>| number.is_some_and(|number| number > 0);
     for (new, old, text) in [
@@ -111,7 +111,7 @@ fn is_small(bytes: i64) -> bool {
 }
 
 fn namespaces(body: &ContainerCreateBody, host: &HostConfig) -> Result<(), Error> {
-    let [ipc, pid, uts] = [&host.ipc_mode, &host.pid_mode, &host.uts_mode].map(|it| it.as_deref().unwrap_or_default());
+    let [ipc, pid, uts] = [&host.ipc_mode, &host.pid_mode, &host.uts_mode].map(|mode| mode.as_deref().unwrap_or_default());
     let is_known = ["", "none", "private", "shareable", "host"].contains(&ipc) || ipc.starts_with("container:");
     refuse_if(!is_known, format!("Invalid IPC mode: {ipc}"))?;
     refuse_if(!["", "host"].contains(&pid) && !pid.starts_with("container:"), format!("invalid PID mode: {pid}"))?;

@@ -15,18 +15,18 @@ use super::connection::{document, get};
 use super::entries::{MAX_AMOUNT, is_name};
 use super::forwarder::Forwarder;
 use super::lists::failure;
-use crate::facilities::EngineNode;
-use crate::system::figures;
+use crate::backends::EngineNode;
+use crate::system::metrics;
 use crate::{ApiError, MAX_VERSION};
 
 /// The most nodes that are asked at a time, because each answer is in memory until it is added.
 const MAX_PARALLEL: usize = 32;
-/// How long a node may take. Pages wait for the slowest one, and say which are missing.
+/// How long a node may take. The dashboard waits for the slowest one, and says which are missing.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The most services in the answer of a node.
 const MAX_SERVICES: usize = 1000;
 
-/// Why the figures of a node are missing.
+/// Why the metrics of a node are missing.
 #[derive(Debug, thiserror::Error)]
 enum Gap {
     #[error("node {} is down", .0.name)]
@@ -39,7 +39,7 @@ enum Gap {
 
 /// The history of the node in the query, or of all `nodes`.
 pub(super) async fn of_nodes(forwarder: &Forwarder, nodes: Vec<EngineNode>, uri: &Uri) -> Result<History, ApiError> {
-    let (HistoryQuery { range, points, service, node, now }, window) = figures::selection(uri)?;
+    let (HistoryQuery { range, points, service, node, now }, window) = metrics::selection(uri)?;
     let nodes = if node.is_empty() { nodes } else { vec![forwarder.others.node(&node)?] };
     let service: String = form_urlencoded::byte_serialize(service.as_bytes()).collect();
     let uri = format!("/history?range={range}&points={points}&now={now}&service={service}");
@@ -89,7 +89,7 @@ async fn ask(
     }
 }
 
-/// A node may report any figures for itself, but only in the right shape, and no sum of them overflows.
+/// A node may report any metrics for itself, but only in the right shape, and no sum of them overflows.
 fn checked(node: &EngineNode, window: Window, history: History) -> Option<(NodeHistory, Vec<ServiceHistory>)> {
     let History { start, step, nodes, mut services, .. } = history;
     let [mut own]: [NodeHistory; 1] = nodes.try_into().ok()?;

@@ -9,16 +9,16 @@ use futures::{StreamExt, stream};
 use skep_common::Hinted;
 use skep_image::reference::by_content;
 use skep_image::{Digest, ImageConfig, Platform, Reference};
-use skep_plan::access::Permit;
 use skep_proto::v1::{ContainerSpec, ImageNaming};
 use skep_registry::{Credentials, Distribution, Progress, RemoteImage, Update};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
+use skep_admission::access::Permit;
 
 use super::{Images, swarm};
 use crate::ApiError;
-use crate::facilities::{BoxStream, ImageResolver, ResolvedImage};
+use crate::backends::{BoxStream, ImageResolver, ResolvedImage};
 
 /// Deadline for a registry to resolve the name of an image that this node has.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -141,7 +141,7 @@ impl Images {
                 Ok((found, None))
             }
             Ok(Err(error)) => Ok((pulled, Some(error.to_string()))),
-            Err(_) => Ok((pulled, Some("it does not answer".to_owned()))),
+            Err(_) => Ok((pulled, Some("it is unreachable".to_owned()))),
         }
     }
 

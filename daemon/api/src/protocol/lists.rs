@@ -1,7 +1,7 @@
 //! Limits the lists of the swarm that are made or sent at a time.
 //!
 //! A list of a large cluster takes megabytes until its client has read it. Without a limit, a thousand clients would
-//! take the memory and the processors that Raft needs.
+//! take the memory and the CPUs that Raft needs.
 
 use std::pin::pin;
 use std::sync::Arc;

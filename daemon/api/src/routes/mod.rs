@@ -18,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::build::builder::Builder;
 use crate::containers::Containers;
-use crate::facilities::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
+use crate::backends::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
 use crate::swarm::state::NodeSwarm;
-use crate::{EventHub, Figures, Gate, Images, Program, Swarm, UsageHistory};
+use crate::{EventHub, MetricsState, Gate, Images, Binary, Swarm, UsageHistory};
 use context::{AccessContext, EngineContext, RecoveryContext, SwarmContext};
 use route::{Route, Row};
 
@@ -57,19 +57,19 @@ pub fn events(hub: Arc<EventHub>, ending: CancellationToken) -> Routes {
 }
 
 /// `/program`.
-pub fn program(program: Arc<dyn Program>) -> Routes {
-    Routes::mount(table::program(), program)
+pub fn binary(binary: Arc<dyn Binary>) -> Routes {
+    Routes::mount(table::binary(), binary)
 }
 
 /// `/metrics` and `/history`.
-pub fn figures(figures: Figures) -> Routes {
-    Routes::mount(table::figures(), figures)
+pub fn metrics(metrics: MetricsState) -> Routes {
+    Routes::mount(table::metrics(), metrics)
 }
 
 /// Only `/metrics`, for a port whose clients are not authenticated. Serve it with
 /// [`serve_metrics`](crate::serve_metrics).
-pub(crate) fn metrics(figures: Figures) -> Router {
-    Router::new().route("/metrics", axum::routing::get(crate::system::figures::metrics)).with_state(figures)
+pub(crate) fn public_metrics(metrics: MetricsState) -> Router {
+    Router::new().route("/metrics", axum::routing::get(crate::system::metrics::metrics)).with_state(metrics)
 }
 
 /// `/info`, the node's membership, and the swarm's objects except networks. These routes need no container engine.

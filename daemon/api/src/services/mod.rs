@@ -4,7 +4,7 @@ pub(crate) mod host_names;
 pub(crate) mod image;
 pub(crate) mod names;
 pub(crate) mod one_off;
-pub(crate) mod page;
+pub(crate) mod dashboard;
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use skep_model::service::{
 };
 use skep_proto::v1;
 
-use super::facilities::ImageResolver;
+use super::backends::ImageResolver;
 use super::{ApiError, Swarm, convert, networks};
 use crate::access::admission;
 use crate::protocol::body::{JsonBody, OptionalJson, SortedJson, json_list};

@@ -6,7 +6,7 @@ use procfs::process::{FDTarget, Process};
 use crate::NeededPort;
 use crate::machine::{Protocol, UsedPort};
 
-/// The name of this program's processes. Its own daemon is no conflict.
+/// The name of this binary's processes. Its own daemon is no conflict.
 const OWN: &str = "skep";
 
 /// The wanted ports that other programs use.
@@ -34,7 +34,7 @@ pub(super) fn used(wanted: &[NeededPort]) -> Vec<UsedPort> {
 /// Name and id of the process that has a socket.
 fn owner(inode: u64) -> Option<(String, u32)> {
     let has_it = |process: &Process| {
-        process.fd().into_iter().flatten().flatten().any(|fd| matches!(fd.target, FDTarget::Socket(it) if it == inode))
+        process.fd().into_iter().flatten().flatten().any(|fd| matches!(fd.target, FDTarget::Socket(socket) if socket == inode))
     };
     let stat = procfs::process::all_processes().ok()?.flatten().find(has_it)?.stat().ok()?;
     Some((stat.comm, stat.pid.cast_unsigned()))

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
-/// Declares a message of figures that can be averaged. A tag must never get another meaning.
-macro_rules! figures {
+/// Declares a message of metrics that can be averaged. A tag must never get another meaning.
+macro_rules! metrics {
     ($($(#[$doc:meta])* $name:ident { $($field:ident = $tag:literal),+ })*) => {$(
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Message)]
@@ -14,7 +14,7 @@ macro_rules! figures {
         }
 
         impl $name {
-            /// Moves each figure by the part `share` of its distance to `other`.
+            /// Moves each metric by the part `share` of its distance to `other`.
             fn approach(&mut self, other: &Self, share: f32) {
                 $(self.$field += (other.$field - self.$field) * share;)+
             }
@@ -22,8 +22,8 @@ macro_rules! figures {
     )*};
 }
 
-figures! {
-    /// The figures of the whole node.
+metrics! {
+    /// The metrics of the whole node.
     NodeFrame {
         cpu = "1", cpus = "2", memory = "3", memory_total = "4", disk = "5", disk_total = "6", received = "7", sent = "8"
     }
@@ -60,15 +60,15 @@ impl Frame {
                 self.services.insert(name.clone(), ServiceFrame::default());
             }
         }
-        for (name, figures) in &mut self.services {
-            figures.approach(&other.services.get(name).copied().unwrap_or_default(), share);
+        for (name, metrics) in &mut self.services {
+            metrics.approach(&other.services.get(name).copied().unwrap_or_default(), share);
         }
     }
 
     /// Removes the services with the least memory and requests until the encoded frame has at most `limit` bytes.
     pub(crate) fn shrink_to(&mut self, limit: usize) {
         // A request per second counts like a megabyte.
-        let size = |figures: &ServiceFrame| figures.memory + figures.requests * 1e6;
+        let size = |metrics: &ServiceFrame| metrics.memory + metrics.requests * 1e6;
         while self.encoded_len() > limit && !self.services.is_empty() {
             let mut services: Vec<_> = std::mem::take(&mut self.services).into_iter().collect();
             services.sort_by(|(_, a), (_, b)| size(b).total_cmp(&size(a)));

@@ -45,13 +45,13 @@ fn a_window_has_the_finest_step_that_fits() {
         (60, 361, 0, Err(QueryError::Points)),
     ] {
         let window = Window::of(&HistoryQuery { range, points, now: BEGIN + now, ..HistoryQuery::default() });
-        let found = window.map(|it| (it.step, it.points, it.start + u64::from(it.step * it.points) - BEGIN));
+        let found = window.map(|history| (history.step, history.points, history.start + u64::from(history.step * history.points) - BEGIN));
         assert_eq!(found, expected, "{range} {points} {now}");
     }
 }
 
 #[test]
-fn old_figures_remain_as_averages_in_a_file_of_limited_size() -> Result<()> {
+fn old_metrics_remain_as_averages_in_a_file_of_limited_size() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let file = HistoryFile::new(directory.path().join("history"));
     for hour in 0..40 * 24 {
@@ -68,7 +68,7 @@ fn old_figures_remain_as_averages_in_a_file_of_limited_size() -> Result<()> {
     let names: Vec<String> = (0..2000).map(|number| format!("{number:063}")).collect();
     file.add(BEGIN + now, &frame(names.iter().zip(0..).map(|(name, n)| (name.as_str(), n as f32))))?;
     let crowded = read(&file, now + 11, 10, 1)?.services;
-    assert!((400..2000).contains(&crowded.len()) && crowded.last().map(|it| &it.name) == names.last());
+    assert!((400..2000).contains(&crowded.len()) && crowded.last().map(|service| &service.name) == names.last());
     assert!(fs::metadata(file.path())?.len() <= 100_000_000);
     Ok(())
 }
@@ -116,7 +116,7 @@ fn rates_count_only_what_was_used_in_the_period() {
     let before = counters(100, &[("steady", 1, 50), ("restarted", 1, 50), ("ended", 1, 9)], [10, 100], [0, 7, 0, 0, 0]);
     let containers = [("steady", 1, 55), ("restarted", 105, 2), ("new", 101, 1), ("missed", 1, 90)];
     let frame = rates::between(&before, &counters(110, &containers, [35, 200], [0, 37, 0, 0, 10]));
-    let cpu: Vec<_> = frame.services.iter().map(|(name, it)| (name.as_str(), it.cpu.round())).collect();
+    let cpu: Vec<_> = frame.services.iter().map(|(name, usage)| (name.as_str(), usage.cpu.round())).collect();
     assert_eq!(cpu, [("missed", 0.0), ("new", 10.0), ("restarted", 20.0), ("steady", 50.0)]);
     assert_eq!((frame.node.cpu, frame.services["steady"].requests, frame.services["steady"].errors), (50.0, 4.0, 1.0));
 }

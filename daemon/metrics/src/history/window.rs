@@ -1,4 +1,4 @@
-//! The periods that a request selects, and their figures.
+//! The periods that a request selects, and their metrics.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ const MAX_SERVICES: usize = 1000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
     /// It reaches back too far, or not at all.
-    #[error("invalid range: nodes keep figures for 30 days, in steps of at least 10 s")]
+    #[error("invalid range: nodes keep metrics for 30 days, in steps of at least 10 s")]
     Range,
     /// It wants too many points, or none.
     #[error("invalid number of points: ask for 1 to {MAX_POINTS}")]
@@ -55,17 +55,17 @@ impl Window {
     /// `only`: the name of the only service; empty: all.
     pub(crate) fn history(self, file: &HistoryFile, only: &str) -> History {
         let frames: Vec<Option<Frame>> = (0..self.points).map(|point| self.average(file, point, only)).collect();
-        let of_node = |figure: fn(&NodeFrame) -> f32| series(&frames, |frame| figure(&frame.node));
+        let of_node = |metric: fn(&NodeFrame) -> f32| series(&frames, |frame| metric(&frame.node));
         let newest = frames.iter().flatten().next_back().map(|frame| frame.node).unwrap_or_default();
         let node = NodeHistory {
-            cpu: of_node(|it| it.cpu),
+            cpu: of_node(|node| node.cpu),
             cpus: newest.cpus,
-            memory: of_node(|it| it.memory),
+            memory: of_node(|node| node.memory),
             memory_total: newest.memory_total,
-            disk: of_node(|it| it.disk),
+            disk: of_node(|node| node.disk),
             disk_total: newest.disk_total,
-            received: of_node(|it| it.received),
-            sent: of_node(|it| it.sent),
+            received: of_node(|node| node.received),
+            sent: of_node(|node| node.sent),
             ..NodeHistory::default()
         };
         let mut names = BTreeSet::new();
@@ -89,21 +89,21 @@ impl Window {
     }
 }
 
-fn series(frames: &[Option<Frame>], figure: impl Fn(&Frame) -> f32) -> Series {
-    Series(frames.iter().map(|frame| frame.as_ref().map(&figure)).collect())
+fn series(frames: &[Option<Frame>], metric: impl Fn(&Frame) -> f32) -> Series {
+    Series(frames.iter().map(|frame| frame.as_ref().map(&metric)).collect())
 }
 
 fn service(name: &str, frames: &[Option<Frame>]) -> ServiceHistory {
-    let of = |figure: fn(&ServiceFrame) -> f32| series(frames, |frame| frame.services.get(name).map_or(0.0, figure));
+    let of = |metric: fn(&ServiceFrame) -> f32| series(frames, |frame| frame.services.get(name).map_or(0.0, metric));
     ServiceHistory {
         name: name.to_owned(),
-        tasks: of(|it| it.tasks),
-        cpu: of(|it| it.cpu),
-        memory: of(|it| it.memory),
-        received: of(|it| it.received),
-        sent: of(|it| it.sent),
-        requests: of(|it| it.requests),
-        errors: of(|it| it.errors),
-        waiting: of(|it| it.waiting),
+        tasks: of(|service| service.tasks),
+        cpu: of(|service| service.cpu),
+        memory: of(|service| service.memory),
+        received: of(|service| service.received),
+        sent: of(|service| service.sent),
+        requests: of(|service| service.requests),
+        errors: of(|service| service.errors),
+        waiting: of(|service| service.waiting),
     }
 }

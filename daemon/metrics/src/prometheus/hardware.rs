@@ -8,7 +8,7 @@ use super::families::Families;
 
 pub(super) fn add(families: &mut Families, sysfs: &Path) {
     for (name, link) in entries(&sysfs.join("class/net"), "") {
-        network_card(families, &name, &link);
+        network_interface(families, &name, &link);
     }
     for (number, array) in entries(&sysfs.join("block"), "md") {
         raid(families, &format!("md{number}"), &array.join("md"));
@@ -44,22 +44,22 @@ fn number(file: &Path) -> Option<f64> {
 }
 
 /// Leaves out virtual links other than bonds: their speed is a constant without a meaning.
-fn network_card(families: &mut Families, name: &str, link: &Path) {
+fn network_interface(families: &mut Families, name: &str, link: &Path) {
     let members = text(&link.join("bonding/slaves"));
     if members.is_none() && !link.join("device").exists() {
         return;
     }
     let is_up = text(&link.join("operstate")).is_some_and(|state| state == "up");
     families.gauge("node_network_up", "1 if the link is up").add(&[("device", name)], is_up.into());
-    // The cards of virtual machines report -1.
+    // The interfaces of virtual machines report -1.
     if let Some(megabits) = number(&link.join("speed")).filter(|speed| *speed > 0.0) {
         families.gauge("node_network_speed_bytes", "Bytes a second").add(&[("device", name)], megabits * 1e6 / 8.0);
     }
     let Some(members) = members else { return };
     let status = |member| text(&link.join(format!("lower_{member}/bonding_slave/mii_status")));
-    let works: Vec<bool> = members.split_whitespace().map(|member| status(member).as_deref() == Some("up")).collect();
-    let active = works.iter().filter(|works| **works).count();
-    families.gauge("node_bonding_slaves", "The links of a bond").add(&[("master", name)], works.len() as f64);
+    let links_up: Vec<bool> = members.split_whitespace().map(|member| status(member).as_deref() == Some("up")).collect();
+    let active = links_up.iter().filter(|is_up| **is_up).count();
+    families.gauge("node_bonding_slaves", "The links of a bond").add(&[("master", name)], links_up.len() as f64);
     families.gauge("node_bonding_active", "The links of a bond that are up").add(&[("master", name)], active as f64);
 }
 

@@ -23,7 +23,7 @@ pub(super) fn add(families: &mut Families, data_dir: &Path, now: UnixTime) {
     let labels: Vec<_> = names.into_iter().zip(texts.iter().map(AsRef::as_ref)).collect();
     families.gauge("node_uname_info", "The result of uname").add(&labels, 1.0);
     families.gauge("node_time_seconds", "Unix time").add(&[], now.since(UnixTime::EPOCH).as_secs_f64());
-    let _ = [processors(families), memory(families), disks(families), links(families), process(families)];
+    let _ = [cpus(families), memory(families), disks(families), links(families), process(families)];
     let _ = [pressure(families), file_systems(families, data_dir)];
     tables(families);
     clock(families);
@@ -33,7 +33,7 @@ fn seconds(ticks: u64) -> f64 {
     ticks as f64 / procfs::ticks_per_second() as f64
 }
 
-fn processors(families: &mut Families) -> procfs::ProcResult<()> {
+fn cpus(families: &mut Families) -> procfs::ProcResult<()> {
     let kernel = KernelStats::current()?;
     for (number, cpu) in kernel.cpu_time.iter().enumerate() {
         let basic = [("user", cpu.user), ("nice", cpu.nice), ("system", cpu.system), ("idle", cpu.idle)];
@@ -123,7 +123,7 @@ fn clock(families: &mut Families) {
 }
 
 fn disks(families: &mut Families) -> procfs::ProcResult<()> {
-    // Partitions are not in this directory. Their figures are part of those of their disks.
+    // Partitions are not in this directory. Their metrics are part of those of their disks.
     let is_disk = |name: &str| {
         !["loop", "ram", "zram"].iter().any(|kind| name.starts_with(kind))
             && Path::new("/sys/block").join(name).exists()
@@ -202,7 +202,7 @@ fn file_systems(families: &mut Families, data_dir: &Path) -> procfs::ProcResult<
         let is_read_only = options.any(|option| option == "ro" || option == "emergency_ro");
         families.gauge("node_filesystem_readonly", "1 if it can't be written").add(&labels, is_read_only.into());
         let counts = rustix::fs::statvfs(&mount.mount_point);
-        let errors = families.gauge("node_filesystem_device_error", "1 if its figures can't be read");
+        let errors = families.gauge("node_filesystem_device_error", "1 if its metrics can't be read");
         errors.add(&labels, counts.is_err().into());
         let Ok(counts) = counts else { continue };
         let bytes = |blocks: u64| blocks as f64 * counts.f_frsize as f64;

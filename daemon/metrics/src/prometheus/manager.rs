@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_plan::conditions::{count_tasks, kind_name};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{CertificateSource, HealthReport, NodeState, Severity};
 use skep_state::State;
+use skep_domain::services::counts::count_tasks;
+use skep_domain::text::kind_name;
 
 use super::families::Families;
 
 /// What a manager knows.
 #[derive(Debug, Clone, Default)]
-pub struct ManagerFigures {
+pub struct ManagerMetrics {
     /// Its copy of the swarm's state.
     pub state: Arc<State>,
     /// The log index of that copy.
@@ -35,7 +36,7 @@ pub struct ManagerFigures {
     pub health: Option<HealthReport>,
 }
 
-pub(super) fn add(families: &mut Families, manager: &ManagerFigures, now: UnixTime) {
+pub(super) fn add(families: &mut Families, manager: &ManagerMetrics, now: UnixTime) {
     for (name, help, value) in [
         ("swarm_manager_leader", "1 if this manager leads", manager.is_leader.into()),
         ("skep_raft_has_leader", "1 if this manager knows a leader", manager.has_leader.into()),
@@ -82,7 +83,7 @@ fn objects(families: &mut Families, state: &State) {
 
 fn certificates_and_backups(families: &mut Families, state: &State, now: UnixTime) {
     let seconds = |ns| UnixTime::from_ns(ns).as_secs() as f64;
-    let mut routes = skep_plan::routing::report::list(state, now);
+    let mut routes = skep_domain::routing::report::list(state, now);
     routes.retain(|route| route.source() != CertificateSource::None);
     routes.dedup_by(|a, b| a.host == b.host);
     for route in &routes {
@@ -90,7 +91,7 @@ fn certificates_and_backups(families: &mut Families, state: &State, now: UnixTim
         let labels = [("host", route.host.as_str()), ("source", &last_word(route.source().as_str_name()))];
         families.gauge("skep_certificate_expiry_timestamp_seconds", help).add(&labels, seconds(route.expires_ns));
     }
-    for volume in skep_plan::volumes::list(state) {
+    for volume in skep_domain::volumes::list(state) {
         let Some(facts) = &volume.facts else { continue };
         let labels = [("node_id", volume.node_id.as_str()), ("node_name", &volume.hostname), ("volume", &volume.name)];
         if let Some(standby) = &volume.standby {

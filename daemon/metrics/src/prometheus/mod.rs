@@ -1,4 +1,4 @@
-//! The figures under the names that dashboards know: those of cAdvisor, node-exporter and Docker. Skep's own begin with
+//! The metrics under the names that dashboards know: those of cAdvisor, node-exporter and Docker. Skep's own begin with
 //! `skep_`.
 //!
 //! `docs/reference/metrics.md` lists them.
@@ -15,7 +15,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use manager::ManagerFigures;
+pub use manager::ManagerMetrics;
 pub use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use skep_proto::time::UnixTime;
 use skep_resolver::QueryCounts;
@@ -37,14 +37,14 @@ pub struct NodeIdentity {
     pub hostname: String,
     /// The version of Skep.
     pub version: String,
-    /// The commit of the program. Empty: not known.
+    /// The commit of the binary. Empty: not known.
     pub commit: String,
     /// `PRETTY_NAME` of os-release.
     pub operating_system: String,
 }
 
 /// What every node reports.
-pub(crate) struct NodeFigures {
+pub(crate) struct NodeMetrics {
     pub(crate) node: NodeIdentity,
     pub(crate) now: UnixTime,
     pub(crate) data_dir: PathBuf,
@@ -56,23 +56,23 @@ pub(crate) struct NodeFigures {
     pub(crate) traffic: BTreeMap<String, Traffic>,
 }
 
-/// Reads the figures of the machine, so it blocks while a disk hangs.
-pub(crate) fn text(figures: &NodeFigures, manager: Option<&ManagerFigures>) -> Result<String, fmt::Error> {
+/// Reads the metrics of the machine, so it blocks while a disk hangs.
+pub(crate) fn text(metrics: &NodeMetrics, manager: Option<&ManagerMetrics>) -> Result<String, fmt::Error> {
     let mut families = Families::default();
-    identity(&mut families, figures);
-    containers::add(&mut families, &figures.containers, figures.now);
-    machine::add(&mut families, &figures.data_dir, figures.now);
+    identity(&mut families, metrics);
+    containers::add(&mut families, &metrics.containers, metrics.now);
+    machine::add(&mut families, &metrics.data_dir, metrics.now);
     hardware::add(&mut families, Path::new("/sys"));
-    network::add(&mut families, figures);
+    network::add(&mut families, metrics);
     if let Some(manager) = manager {
-        manager::add(&mut families, manager, figures.now);
+        manager::add(&mut families, manager, metrics.now);
     }
     families.text()
 }
 
-fn identity(families: &mut Families, figures: &NodeFigures) {
+fn identity(families: &mut Families, metrics: &NodeMetrics) {
     let NodeIdentity { node_id, certificate_expiry, engine_id, hostname, version, commit, operating_system } =
-        &figures.node;
+        &metrics.node;
     let uname = rustix::system::uname();
     let [kernel, machine] = [uname.release(), uname.machine()].map(|text| text.to_string_lossy().into_owned());
     let engine = [
@@ -87,8 +87,8 @@ fn identity(families: &mut Families, figures: &NodeFigures) {
     ];
     families.gauge("engine_daemon_engine_info", "The versions of the daemon and its system").add(&engine, 1.0);
     let states = families.gauge("engine_daemon_container_states_containers", "Containers by state");
-    states.add(&[("state", "running")], figures.containers.len() as f64);
-    states.add(&[("state", "stopped")], figures.stopped_containers as f64);
+    states.add(&[("state", "running")], metrics.containers.len() as f64);
+    states.add(&[("state", "stopped")], metrics.stopped_containers as f64);
     if let Some(expiry) = certificate_expiry {
         let help = "When the node's certificate for the swarm expires";
         families.gauge("skep_node_certificate_expiry_timestamp_seconds", help).add(&[], expiry.as_secs() as f64);

@@ -4,10 +4,10 @@ use skep_netdrv::SandboxState;
 use skep_resolver::QueryCounts;
 use skep_router::LATENCY_BOUNDS;
 
-use super::NodeFigures;
+use super::NodeMetrics;
 use super::families::Families;
 
-pub(super) fn add(families: &mut Families, NodeFigures { network, queries, traffic, .. }: &NodeFigures) {
+pub(super) fn add(families: &mut Families, NodeMetrics { network, queries, traffic, .. }: &NodeMetrics) {
     for (name, help, value) in [
         ("skep_mesh_generation", "The log index that the kernel's network has", network.applied as f64),
         ("skep_mesh_failing", "1 while the kernel's network can't be configured", network.last_error.is_some().into()),

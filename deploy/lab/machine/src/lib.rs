@@ -27,7 +27,7 @@ pub use initramfs::script;
 
 const EMULATOR: &str = "qemu-system-x86_64";
 /// Number of CPUs; see the module's documentation.
-const PROCESSORS: &str = "1";
+const CPUS: &str = "1";
 /// Time limit for a run. Booting takes about 15 s.
 const DEADLINE: Duration = Duration::from_secs(400);
 /// Maximum size of the output in bytes.
@@ -88,7 +88,7 @@ impl Machine {
         let emulator = Command::new(EMULATOR)
             .args(["-name", "machine,debug-threads=on"])
             .args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"])
-            .args(["-accel", "tcg,thread=multi", "-cpu", "max", "-smp", PROCESSORS, "-m", "1024"])
+            .args(["-accel", "tcg,thread=multi", "-cpu", "max", "-smp", CPUS, "-m", "1024"])
             .arg("-kernel")
             .arg(&kernel.image)
             .arg("-initrd")

@@ -42,7 +42,7 @@ pub fn run(exe: &Path, image: &Path, name: &str, nodes: usize, say: &mut dyn FnM
     Ok(())
 }
 
-/// Creates a lab that stays, with the stack `shop` and visitors for it.
+/// Creates a lab that stays, with the stack `shop` and clients for it.
 pub fn start(exe: &Path, image: &Path, name: &str, nodes: usize, say: &mut dyn FnMut(&str)) -> Result<Lab> {
     let lab = Lab::up(&plan(name, nodes)?, exe, say)?;
     lab.skep_ok("n1", &["image", "load", "--input", &image.to_string_lossy()])?;

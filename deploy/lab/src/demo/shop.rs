@@ -1,4 +1,4 @@
-//! The two promises, as a visitor sees them: a bad release fails no request, and the data survives its node.
+//! The two promises, as a user sees them: a bad release fails no request, and the data survives its node.
 
 use std::fs;
 use std::path::Path;
@@ -45,7 +45,7 @@ pub(super) fn show(lab: &Lab, say: &mut dyn FnMut(&str)) -> Result<()> {
     let released = std::thread::scope(|scope| {
         let release = scope.spawn(|| deploy(&STACK.replace("RELEASE=1", "WHOAMI_FAILS=1")));
         while !release.is_finished() {
-            get(lab, "n1", &ca, "https://shop.test").context("a visitor has noticed the bad release")?;
+            get(lab, "n1", &ca, "https://shop.test").context("a user has noticed the bad release")?;
             requests += 1;
         }
         release.join().map_err(|_| anyhow!("the deployment has panicked"))?

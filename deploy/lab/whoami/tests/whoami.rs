@@ -1,4 +1,4 @@
-//! Tests of the `whoami` program with real processes and sockets on loopback.
+//! Tests of the `whoami` binary with real processes and sockets on loopback.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 use std::io::{BufRead, BufReader, Read, Write};

@@ -1,15 +1,12 @@
 //! Agrees on the version of replicated objects that all managers know.
 //!
 //! A manager drops the fields that it does not know: from its copy of the state, and, as the leader, from all copies.
-//! So the version in the state rises when the last manager has a newer program, and only then new fields are used. A
-//! manager with an older program that reads this version stops.
+//! So the version in the state rises when the last manager has a newer version, and only then new fields are used. A
+//! manager with an older version that reads this version stops.
 
 use skep_proto::formats;
-use skep_proto::v1::{Cluster, Service};
-
-use super::features::ISOLATION;
-use crate::rollout::Rollout;
-use crate::round::draft::Draft;
+use skep_proto::v1::Cluster;
+use skep_domain::round::draft::Draft;
 
 /// Raises the cluster's version when all managers know a higher one.
 pub(crate) fn run(draft: &mut Draft<'_>) {
@@ -20,46 +17,22 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
     let versions = draft.state.managers().map(|node| node.description().wire_version);
     if let Some(wire_version) = agreed(cluster.wire_version, versions) {
         debug_assert!(wire_version > cluster.wire_version, "fields that are in use would count as unknown");
-        let before = draft.activity();
-        if cluster.wire_version < ISOLATION && wire_version >= ISOLATION {
-            crate::access::admission::mark_earlier(draft);
-        }
-        if cluster.wire_version < formats::SUCCESSORS && wire_version >= formats::SUCCESSORS {
-            store_former_placements(draft);
-        }
-        // A plan is not atomic, so the version rises in the round after the last mark is stored.
-        if draft.activity() == before {
-            draft.put_cluster(Cluster { wire_version, ..cluster.as_ref().clone() });
-        }
+        draft.put_cluster(Cluster { wire_version, ..cluster.as_ref().clone() });
     }
 }
 
-/// Converts unfinished updates, so that the tasks which they keep on unsuitable nodes are not evicted.
-fn store_former_placements(draft: &mut Draft<'_>) {
-    let view = draft.state.clone();
-    let is_open = |it: &Service| Rollout::of(it) != Rollout::Done && it.former_placements.is_empty();
-    for service in view.services().filter(|service| is_open(service)) {
-        let specs = view.specs_of_tasks().filter(|(id, _)| *id == service.id());
-        let mut former_placements: Vec<_> = specs.map(|(_, spec)| spec.placement().clone()).collect();
-        former_placements.dedup();
-        if former_placements.iter().any(|it| it != service.spec().task().placement()) {
-            draft.put_service(Service { former_placements, ..service.as_ref().clone() });
-        }
-    }
-}
-
-/// Why a node whose program has this version can't be in a cluster. `None`: it can.
+/// Why a node whose binary has this version can't be in a cluster. `None`: it can.
 ///
 /// ```
 /// use skep_plan::cluster::wire_version::node_refusal;
 ///
-/// assert_eq!(node_refusal(5), None);
-/// assert!(node_refusal(4).is_some_and(|reason| reason.contains("newer version of Skep")));
+/// assert_eq!(node_refusal(6), None);
+/// assert!(node_refusal(5).is_some_and(|reason| reason.contains("newer version of Skep")));
 /// ```
-pub fn node_refusal(program: u32) -> Option<String> {
+pub fn node_refusal(binary: u32) -> Option<String> {
     let oldest = formats::OLDEST_WIRE;
-    (program < oldest).then(|| {
-        format!("the program has wire version {program}, and a node needs {oldest}: install a newer version of Skep")
+    (binary < oldest).then(|| {
+        format!("the node is too old for this swarm, which needs wire version {oldest}: install a newer version of Skep")
     })
 }
 
@@ -68,7 +41,7 @@ fn agreed(current: u32, managers: impl Iterator<Item = u32>) -> Option<u32> {
     managers.min().filter(|lowest| *lowest > current)
 }
 
-/// Why a program can't be a manager of a cluster. `None`: it can.
+/// Why a binary can't be a manager of a cluster. `None`: it can.
 ///
 /// ```
 /// use skep_plan::cluster::wire_version::refusal;
@@ -76,11 +49,11 @@ fn agreed(current: u32, managers: impl Iterator<Item = u32>) -> Option<u32> {
 /// assert_eq!(refusal(2, 2), None);
 /// assert!(refusal(2, 1).is_some_and(|reason| reason.contains("newer version of Skep")));
 /// ```
-pub fn refusal(cluster: u32, program: u32) -> Option<String> {
-    (program < cluster).then(|| {
+pub fn refusal(cluster: u32, binary: u32) -> Option<String> {
+    (binary < cluster).then(|| {
         format!(
-            "the managers of this swarm use version {cluster} of the format of their state, and this program knows version \
-             {program}: it would lose a part of the state, so it can't be a manager. Install the newer version of Skep that the \
+            "the managers of this swarm use version {cluster} of the format of their state, and this binary knows version \
+             {binary}: it would lose a part of the state, so it can't be a manager. Install the newer version of Skep that the \
              other managers run"
         )
     })
@@ -107,10 +80,10 @@ mod tests {
     }
 
     #[test]
-    fn only_an_older_program_is_refused() {
-        for (cluster, program, is_refused) in [(0, 0, false), (0, 1, false), (1, 1, false), (1, 2, false), (2, 1, true)]
+    fn only_an_older_binary_is_refused() {
+        for (cluster, binary, is_refused) in [(0, 0, false), (0, 1, false), (1, 1, false), (1, 2, false), (2, 1, true)]
         {
-            assert_eq!(refusal(cluster, program).is_some(), is_refused, "{cluster} {program}");
+            assert_eq!(refusal(cluster, binary).is_some(), is_refused, "{cluster} {binary}");
         }
     }
 }

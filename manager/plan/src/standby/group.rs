@@ -9,17 +9,20 @@ use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, MovePhase, Node, Standby, Volume, VolumeFacts, VolumeMove, VolumeState};
 use skep_state::State;
+use skep_domain::volumes::eligibility::{Ineligible, require_eligible};
+use skep_domain::volumes::pair::{Pair, answers, failover_of, unsupported_reason};
+use skep_domain::volumes::group::VolumeGroup;
+use skep_domain::volumes::move_error::MoveError;
+use skep_domain::facts::{Taint, taint};
+use skep_domain::volumes::{Consumer, Mounters, self};
+use skep_domain::rollout::Rollout;
+use skep_domain::nodes::is_unreachable;
 
-use super::eligibility::{Ineligible, require_eligible};
-use super::pair::{Pair, answers, failover_of, unsupported_reason};
-use crate::facts::{Taint, taint};
-use crate::moves::{self, MoveError, VolumeGroup};
-use crate::nodes::is_unreachable;
-use crate::rollout::Rollout;
+use crate::moves;
 use crate::schedule::Vacancies;
-use crate::volumes::{self, Consumer, Mounters};
 
-/// How long a standby may be away, and the daemon of an owner whose machine answers. A reboot or an upgrade is quicker.
+/// How long a standby may be away, and the daemon of a primary whose machine answers. A reboot or an upgrade is
+/// quicker.
 const MAX_ABSENCE: Duration = Duration::from_secs(60);
 /// The pause before another attempt that copies everything, or that may interrupt the services.
 const COPY_BACKOFF: Duration = Duration::from_mins(10);
@@ -45,21 +48,21 @@ pub(crate) enum Unprotected {
     DriverOptions(String),
     #[error("{0}")]
     Ineligible(#[from] Ineligible),
-    #[error("it is not converted to a subvolume yet; that restarts its services once")]
+    #[error("it must be converted to a btrfs subvolume first, which restarts its services once")]
     Unconverted,
-    #[error("no other node is active, suits its services, and has btrfs, enough space and no volume with its name")]
+    #[error("no other node can be its standby (needs: active, matching constraints, btrfs, free space, name unused)")]
     NoNode,
-    #[error("its standby {0} does not answer")]
+    #[error("its standby {0} is unreachable")]
     Away(String),
-    #[error("its copy on {0} fails: {1}")]
+    #[error("replication to {0} failed: {1}")]
     Failing(String, String),
-    #[error("its copy on {0} is not complete yet")]
+    #[error("the initial sync to {0} is in progress")]
     Incomplete(String),
-    #[error("its copy on {} is from {}", .0, volumes::utc(.1.as_ns()))]
+    #[error("replication to {} is behind (last sync at {})", .0, volumes::utc(.1.as_ns()))]
     Behind(String, UnixTime),
-    #[error("an automatic failover needs three working managers")]
+    #[error("an automatic failover needs three reachable managers")]
     FewManagers,
-    #[error("its node holds no lease from {0} yet, so a failover needs a command")]
+    #[error("its primary has no lease from {0} yet, so only a manual failover is possible")]
     Unfenced(String),
 }
 
@@ -93,19 +96,19 @@ impl<'a> StandbyGroup<'a> {
     }
 
     pub(super) fn next(&self, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> StandbyStep {
-        let step = match self.state.node(self.first.node_id()).filter(|owner| answers(owner)) {
+        let step = match self.state.node(self.first.node_id()).filter(|primary| answers(primary)) {
             _ if self.volumes().any(|volume| volume.moving.is_some()) => None,
             None => self.fail_over(now, new_id),
             // The copy may be the last data.
             Some(_) if !self.is_intact() => None,
-            Some(owner) => match failover_of(self.volumes()).filter(|_| self.require_eligible().is_ok()) {
+            Some(primary) => match failover_of(self.volumes()).filter(|_| self.require_eligible().is_ok()) {
                 Some(_) if self.is_in_one_subvolume() => self.choose(now, new_id),
-                Some(_) => self.require_support(&owner).ok().and_then(|()| self.convert(&owner, now, new_id)),
+                Some(_) => self.require_support(&primary).ok().and_then(|()| self.convert(&primary, now, new_id)),
                 None if self.copies().all(|copy| copy.subvolume.is_empty()) => Some(StandbyStep::Store(None)),
                 None if self.volumes().any(|volume| Pair::of(self.state, volume).is_some()) => {
                     Some(StandbyStep::Store(Some(Standby::default())))
                 }
-                None => self.convert(&owner, now, new_id),
+                None => self.convert(&primary, now, new_id),
             },
         };
         step.unwrap_or(StandbyStep::Wait(None))
@@ -117,7 +120,7 @@ impl<'a> StandbyGroup<'a> {
         let Some(failover) = failover_of(self.volumes()).filter(|_| self.is_intact()) else { return Ok(()) };
         self.require_eligible()?;
         if !self.is_in_one_subvolume() {
-            self.state.node(self.first.node_id()).iter().try_for_each(|owner| self.require_support(owner))?;
+            self.state.node(self.first.node_id()).iter().try_for_each(|primary| self.require_support(primary))?;
             return Err(Unprotected::Unconverted);
         }
         let pair = self.pair().ok_or(Unprotected::NoNode)?;
@@ -153,16 +156,16 @@ impl<'a> StandbyGroup<'a> {
         names.len() == 1 && !names.contains("")
     }
 
-    fn require_support(&self, owner: &Node) -> Result<(), Unprotected> {
-        if let Some(reason) = unsupported_reason(self.state, owner) {
-            return Err(Unprotected::Unsupported(owner.name().to_owned(), reason));
+    fn require_support(&self, primary: &Node) -> Result<(), Unprotected> {
+        if let Some(reason) = unsupported_reason(self.state, primary) {
+            return Err(Unprotected::Unsupported(primary.name().to_owned(), reason));
         }
         let with_options = self.volumes().zip(self.copies()).find(|(_, copy)| !copy.is_plain);
         with_options.map_or(Ok(()), |(volume, _)| Err(Unprotected::DriverOptions(volume.id.clone())))
     }
 
     fn require_eligible(&self) -> Result<(), Ineligible> {
-        self.group.slots().iter().try_for_each(|(service, _)| require_eligible(self.state, Consumer::of(service)))
+        self.group.slots().iter().try_for_each(|(service, _)| require_eligible(Consumer::of(service)))
     }
 
     /// Whether the services may start on a node, if it has room.
@@ -179,17 +182,17 @@ impl<'a> StandbyGroup<'a> {
     }
 
     /// Moves the volumes within their node: into one subvolume, or out of it.
-    fn convert(&self, owner: &Node, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
+    fn convert(&self, primary: &Node, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
         // A restart would count against the new version.
         let is_changing = self.group.slots().iter().any(|(service, _)| Rollout::of(service).is_active())
             || self.state.stack(StackId::new(&self.first.stack)).is_some_and(|stack| stack.deploying().is_some());
-        if is_changing || !self.suits(owner) {
+        if is_changing || !self.suits(primary) {
             return None;
         }
         if let Some(due) = self.last_failure().map(|at| at + COPY_BACKOFF).filter(|due| *due > now) {
             return Some(StandbyStep::Wait(Some(due)));
         }
-        let record = moves::for_group(self.state, &self.group, moves::new_record("", owner, now)).ok()?;
+        let record = moves::for_group(self.state, &self.group, moves::new_record("", primary, now)).ok()?;
         let is_possible = moves::obstacle(self.state, self.mounters, &record).is_none();
         is_possible.then(|| StandbyStep::Move(Box::new(VolumeMove { id: new_id(), ..record })))
     }
@@ -217,7 +220,7 @@ impl<'a> StandbyGroup<'a> {
                 && self.suits(node)
                 && unsupported_reason(state, node).is_none()
                 && volumes::free_bytes(state, &node.id).is_none_or(|free| bytes <= free)
-                // This also excludes the owner.
+                // This also excludes the primary.
                 && self.volumes().all(|volume| volumes::copy_on(state, &node.id, &volume.id).is_none())
         };
         let Some(any) = state.nodes().find(|node| is_candidate(node)) else {
@@ -233,11 +236,11 @@ impl<'a> StandbyGroup<'a> {
         Some(StandbyStep::Store(Some(standby)))
     }
 
-    /// For volumes whose owner does not answer.
+    /// For volumes whose primary does not answer.
     fn fail_over(&self, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
         let pair = self.pair().filter(|pair| pair.is_fenced() && pair.is_recent(now))?;
         let node = pair.node().filter(|node| answers(node) && self.suits(node))?;
-        let lost_at = match pair.owner().is_none_or(|owner| is_unreachable(&owner)) {
+        let lost_at = match pair.primary().is_none_or(|primary| is_unreachable(&primary)) {
             true => now,
             false => pair.silent_since()? + MAX_ABSENCE,
         };

@@ -10,7 +10,7 @@ mod jobs;
 mod safety;
 mod success;
 mod view;
-mod visitors;
+mod requests;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -110,7 +110,7 @@ pub enum Violation {
     #[strum(to_string = "jobs/repeated")]
     RepeatedJob,
     /// A bad release gets requests that nothing repeats, although a version that works runs beside it.
-    #[strum(to_string = "visitors/bad-release")]
+    #[strum(to_string = "requests/bad-release")]
     BadRelease,
     /// An assertion has failed.
     #[strum(to_string = "panic")]
@@ -133,7 +133,7 @@ pub(crate) struct Checkers {
     success: success::Success,
     convergence: convergence::Convergence,
     jobs: jobs::Jobs,
-    visitors: visitors::Visitors,
+    requests: requests::RequestCheck,
     /// The number of processes whose start was checked.
     checked_starts: usize,
     /// The time of the last request or fault.
@@ -186,7 +186,7 @@ impl Checkers {
         }
         self.checked_starts = processes.len();
         self.availability.check_gaps(view, &mut self.violations);
-        self.visitors.check(view, &mut self.violations);
+        self.requests.check(view, &mut self.violations);
     }
 
     /// Checks the starts without a script. All services that exist together may share volumes.

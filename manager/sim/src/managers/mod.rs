@@ -4,9 +4,7 @@ mod leader;
 mod log;
 mod requests;
 
-use skep_plan::autoscaling::{self, PeriodFigures};
-use skep_plan::conditions::{self, Observations, failures};
-use skep_plan::{facts, reports, validate};
+use skep_plan::reports;
 use skep_proto::formats::WIRE;
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::time::UnixTime;
@@ -15,6 +13,10 @@ use skep_proto::v1::{
     NodeDescription, NodeSpec, NodeState, NodeStatus, Platform, RelayRequest, Resources,
 };
 use skep_state::State;
+use skep_domain::autoscaling::{PeriodMetrics, self};
+use skep_health::conditions::{Observations, failures, self};
+use skep_domain::facts;
+use skep_admission::validate;
 
 use leader::Leader;
 pub use log::Log;
@@ -111,7 +113,7 @@ impl Managers {
         let cluster = self.log.state.cluster().ok_or("there is no cluster")?;
         let mut cluster = Cluster { restored: true, ..Cluster::clone(&cluster) };
         cluster.raise_generations(now);
-        self.write(skep_plan::volumes::after_restore(&self.log.state), now)?;
+        self.write(skep_domain::volumes::after_restore(&self.log.state), now)?;
         self.write(vec![Action::put(cluster)], now)
     }
 
@@ -131,14 +133,14 @@ impl Managers {
     /// Handles the reports of a node, as `manager/src/nodes/reports.rs` does.
     pub(crate) fn receive(&mut self, node: Proposer, batch: RelayRequest, now: UnixTime) {
         let state = &self.log.state;
-        let mut actions: Vec<_> = batch.facts.iter().filter_map(|it| facts::change(state, it, now)).collect();
+        let mut actions: Vec<_> = batch.facts.iter().filter_map(|facts| facts::change(state, facts, now)).collect();
         actions.extend(failures::record(state, &batch.reports, now));
         let tasks = batch.reports.iter().map(|report| state.task(report.task_id())).collect();
         actions.extend(reports::changes(state, batch.reports, tasks, batch.registrations));
         self.log.propose(node, actions, now);
     }
 
-    pub(crate) fn autoscale(&mut self, periods: &[PeriodFigures], now: UnixTime) {
+    pub(crate) fn autoscale(&mut self, periods: &[PeriodMetrics], now: UnixTime) {
         for service in autoscaling::plan(&self.log.state, periods, now) {
             self.log.propose(Proposer::Autoscaler, vec![Action::put(service)], now);
         }

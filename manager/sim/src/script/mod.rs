@@ -41,9 +41,9 @@ pub enum ScriptStep {
     Show(Listing),
     /// A user calls the managers.
     Request(UserRequest),
-    /// `load web 300`: visitors cause so many percent of one CPU in a service.
+    /// `load web 300`: clients cause so many percent of one CPU in a service.
     Load(String, f64),
-    /// `visit n2`: the visitors of host names arrive only at this node, which may not exist. By default: at all.
+    /// `visit n2`: the clients of host names arrive only at this node, which may not exist. By default: at all.
     Visit(String),
     /// `outage true`: the database of all services with a host name is down, or is back.
     Outage(bool),
@@ -118,9 +118,9 @@ pub enum MachineEvent {
     StopDaemon,
     /// It reaches no other machine.
     Partition,
-    /// It reaches only its standbys, and the owners of its standby copies.
+    /// It reaches only its standbys, and the primaries of its standby copies.
     LoseManagers,
-    /// It reaches the managers, but no standby or owner.
+    /// It reaches the managers, but no standby or primary.
     LosePeers,
     /// It can store no further image, and no copy of a volume.
     FillDisk,
@@ -144,7 +144,7 @@ pub enum MachineEvent {
 pub enum Listing {
     /// The tasks that have not ended, as the managers know them.
     Tasks,
-    /// What the visitors of each service get, and the state of its update.
+    /// What the clients of each service get, and the state of its update.
     Services,
     /// The volumes on the disks.
     Volumes,

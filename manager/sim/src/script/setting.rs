@@ -40,7 +40,7 @@ pub enum Setting {
     Standby(Option<String>),
     /// `port=ingress`, `port=host`. All services want the same port of a host.
     Port(PublishMode),
-    /// `host=name`: a host name, which has visitors.
+    /// `host=name`: a host name, which has clients.
     HostName,
     /// `late=rollback`: a failure of the stack's revision after its deployment is rolled back.
     LateRollback,

@@ -36,8 +36,8 @@ impl Routers {
             self.has_routes = log.state.tasks().any(|task| task.http_port.is_some());
             let items = if self.has_routes { network_items(&log.state, NetworkId::new(INGRESS)) } else { Vec::new() };
             let targets = items.into_iter().filter_map(|item| match item.kind? {
-                Kind::Endpoint(it) if it.ready && it.http_port.is_some() => {
-                    Some((processes.iter().rposition(|process| process.task().id == it.task_id)?, it.traffic_state()))
+                Kind::Endpoint(endpoint) if endpoint.ready && endpoint.http_port.is_some() => {
+                    Some((processes.iter().rposition(|process| process.task().id == endpoint.task_id)?, endpoint.traffic_state()))
                 }
                 _ => None,
             });

@@ -1,9 +1,9 @@
 //! The steps of autoscaling, and the requests for services that scale.
 
-use skep_plan::autoscaling::{self, PeriodFigures, ServiceLoad};
-use skep_plan::validate;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
+use skep_domain::autoscaling::{PeriodMetrics, ServiceLoad, self};
+use skep_admission::validate;
 
 use crate::fixtures::{SECOND, Stepper, container, scale, spec, task};
 
@@ -49,11 +49,11 @@ fn world(goals: &str, change: impl FnOnce(&mut ServiceSpec)) -> Stepper {
 type Phase = (usize, f64, f64);
 
 /// The periods until now.
-fn figures(w: &Stepper, phases: &[Phase]) -> Vec<PeriodFigures> {
+fn metrics(w: &Stepper, phases: &[Phase]) -> Vec<PeriodMetrics> {
     let tasks = w.ready("web").len() as f64;
     let loads: Vec<_> =
         phases.iter().flat_map(|&(count, cpu, requests)| vec![ServiceLoad { tasks, cpu, requests }; count]).collect();
-    let period = |(at, load): (usize, &ServiceLoad)| PeriodFigures {
+    let period = |(at, load): (usize, &ServiceLoad)| PeriodMetrics {
         start: UnixTime::from_ns(w.now - (loads.len() - at) as i64 * 10 * SECOND),
         nodes: w.state.nodes().map(|node| node.id().to_owned()).collect(),
         services: [("web".to_owned(), *load)].into(),
@@ -61,11 +61,11 @@ fn figures(w: &Stepper, phases: &[Phase]) -> Vec<PeriodFigures> {
     loads.iter().enumerate().map(period).collect()
 }
 
-fn plan(w: &Stepper, periods: &[PeriodFigures]) -> Option<Service> {
+fn plan(w: &Stepper, periods: &[PeriodMetrics]) -> Option<Service> {
     autoscaling::plan(&w.state, periods, UnixTime::from_ns(w.now)).pop()
 }
 
-fn step(w: &Stepper, periods: &[PeriodFigures]) -> Option<u64> {
+fn step(w: &Stepper, periods: &[PeriodMetrics]) -> Option<u64> {
     plan(w, periods)?.spec().replicas()
 }
 
@@ -89,30 +89,30 @@ fn a_service_grows_quickly_and_shrinks_slowly() {
         ("idle", &[(30, 0.0, 0.0)], Some(2)),
     ];
     for (what, phases, expected) in table {
-        assert_eq!(step(&w, &figures(&w, phases)), expected, "{what}");
+        assert_eq!(step(&w, &metrics(&w, phases)), expected, "{what}");
     }
 }
 
 #[test]
-fn nothing_changes_without_complete_and_recent_figures() {
-    type Damage = fn(&mut Vec<PeriodFigures>);
+fn nothing_changes_without_complete_and_recent_metrics() {
+    type Damage = fn(&mut Vec<PeriodMetrics>);
     let w = world("requests=100", |_| {});
     let table: [(&str, Damage, bool); 7] = [
-        ("no figures", Vec::clear, false),
+        ("no metrics", Vec::clear, false),
         ("the newest period is not stored yet", |all| all[32].nodes.clear(), true),
         ("they are old", |all| all.truncate(29), false),
         ("a gap", |all| all[31].nodes.clear(), false),
-        ("a router is missing", |all| all.iter_mut().for_each(|it| drop(it.nodes.pop_last())), false),
-        ("the service is missing", |all| all.iter_mut().for_each(|it| it.services.clear()), false),
+        ("a router is missing", |all| all.iter_mut().for_each(|sample| drop(sample.nodes.pop_last())), false),
+        ("the service is missing", |all| all.iter_mut().for_each(|sample| sample.services.clear()), false),
         (
             "a task is missing",
-            |all| all.iter_mut().flat_map(|it| it.services.values_mut()).for_each(|it| it.tasks = 3.0),
+            |all| all.iter_mut().flat_map(|sample| sample.services.values_mut()).for_each(|load| load.tasks = 3.0),
             false,
         ),
     ];
     for (what, damage, expected) in table {
         for requests in [0.0, 900.0] {
-            let mut periods = figures(&w, &[(33, 0.0, requests)]);
+            let mut periods = metrics(&w, &[(33, 0.0, requests)]);
             damage(&mut periods);
             assert_eq!(step(&w, &periods).is_some(), expected, "{what}, {requests}");
         }
@@ -131,7 +131,7 @@ fn nothing_changes_while_tasks_change() {
         event(&mut w);
         for turns in [1, 20] {
             w.rest(turns);
-            assert_eq!(step(&w, &figures(&w, &[(33, 900.0, 0.0)])), None, "{what}");
+            assert_eq!(step(&w, &metrics(&w, &[(33, 900.0, 0.0)])), None, "{what}");
         }
     }
 }
@@ -140,13 +140,13 @@ fn nothing_changes_while_tasks_change() {
 fn a_step_has_a_reason_and_a_pause_and_is_no_revision() {
     let mut w = world("cpu=50", |spec| limit_cpu(spec, 500_000_000));
     let before = w.service("web");
-    let busy = |w: &Stepper| figures(w, &[(33, 50.0 * w.ready("web").len() as f64, 0.0)]);
+    let busy = |w: &Stepper| metrics(w, &[(33, 50.0 * w.ready("web").len() as f64, 0.0)]);
     w.must(vec![Action::put(plan(&w, &busy(&w)).unwrap())]);
     let after = w.service("web");
     let ScalingStep { from, to, reason, .. } = &after.scaling_steps[0];
     assert_eq!((*from, *to), (4, 8));
     assert_eq!(reason, "for 20 s, each task had at least 100 % of its CPU limit; the goal is 50 %");
-    let revision = |it: &Service| (it.revision, it.revision_ns, it.spec_version, it.previous_spec.clone());
+    let revision = |service: &Service| (service.revision, service.revision_ns, service.spec_version, service.previous_spec.clone());
     assert_eq!(revision(&after), revision(&before));
 
     w.rest(30);
@@ -166,11 +166,11 @@ fn a_step_has_a_reason_and_a_pause_and_is_no_revision() {
 #[test]
 fn a_service_without_room_shrinks_but_does_not_grow() {
     let mut w = world("cpu=50", |spec| task(spec).placement.get_or_insert_default().max_replicas = 1);
-    w.must(vec![Action::put(plan(&w, &figures(&w, &[(2, 900.0, 0.0)])).unwrap())]);
+    w.must(vec![Action::put(plan(&w, &metrics(&w, &[(2, 900.0, 0.0)])).unwrap())]);
     wait(&mut w);
     assert_eq!(w.ready("web").len(), 5);
-    assert_eq!(step(&w, &figures(&w, &[(33, 900.0, 0.0)])), None);
-    assert_eq!(step(&w, &figures(&w, &[(33, 0.0, 0.0)])), Some(4));
+    assert_eq!(step(&w, &metrics(&w, &[(33, 900.0, 0.0)])), None);
+    assert_eq!(step(&w, &metrics(&w, &[(33, 0.0, 0.0)])), Some(4));
 }
 
 #[test]

@@ -1,13 +1,13 @@
 //! Conditions of a simulated cluster, and the failures that the leader records.
 
-use skep_plan::conditions::{self, Consensus, Observations, failures, kind_name};
-use skep_proto::formats::WIRE;
 use skep_proto::id::{NodeFactsId, NodeId, ServiceFailuresId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind as Fault;
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
 use skep_state::FindError;
+use skep_health::conditions::{Consensus, Observations, failures, self};
+use skep_domain::text::kind_name;
 
 use crate::fixtures::{SECOND, Stepper, constrain, container, spec, task, volume};
 
@@ -107,19 +107,19 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "the disk of the database is full",
             |w| report(w, "node1", [disk(DiskState::Full)]),
             &["node1 disk-full!", ">db at-risk!", ">data at-risk", ">web at-risk"],
-            "service db can't write its data: task db.1 runs on host-node1",
+            "db can't write its data: db.1 runs on host-node1",
         ),
         (
             "the ingress network had no address for a node",
             |w| change_node(w, "node2", |node| node.attachments.clear()),
             &["node2 network-error!"],
-            "serves no published port and no host name: network ingress has no address for it",
+            "can't serve published ports or host names: network ingress has no free IP address",
         ),
         (
             "two nodes have one host name",
             |w| change_node(w, "node2", |node| node.description.as_mut().unwrap().hostname = "host-NODE0".into()),
             &["NODE0 misconfigured"],
-            "has the host name of node node0",
+            "has the same host name as node node0",
         ),
         (
             "a machine gets a route into the subnet of a network",
@@ -141,7 +141,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 });
             },
             &["node2 misconfigured!"],
-            "node host-node0 has it too",
+            "node host-node0 uses the same address",
         ),
         (
             "one node has an IPv6 address",
@@ -163,7 +163,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "memory is short",
             |w| report(w, "node2", [Fault::Memory(MemoryFault { available_bytes: 20 << 20, total_bytes: 2 << 30 })]),
             &["node2 memory-low", ">web at-risk"],
-            "20 MB of 2147 MB are available",
+            "20 MB of 2147 MB available",
         ),
         (
             "a clock is wrong",
@@ -175,7 +175,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "a certificate expires within a day",
             |w| report(w, "node2", [Fault::Certificate(CertificateFault { expires_ns: 3600 * SECOND })]),
             &["node2 certificate-expires!"],
-            "valid until 1970-01-01T01:00:00Z",
+            "expires at 1970-01-01T01:00:00Z",
         ),
         (
             "the network driver fails",
@@ -193,7 +193,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 )
             },
             &["data backup-failed"],
-            "volume data on host-node1 is not backed up: denied",
+            "backup of volume data on host-node1 failed: denied",
         ),
         (
             "the overlay of one node is dead",
@@ -202,7 +202,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 report(w, "node2", [overlay(&["node0", "node1"], true)]);
             },
             &["node2 overlay-down!", ">web at-risk"],
-            "from host-node0, host-node1\nopen 4789/udp",
+            "to host-node0, host-node1\nopen 4789/udp",
         ),
         (
             "the node of the database is down, and its last facts are old",
@@ -213,7 +213,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 w.rest(30);
             },
             &["node1 down!", ">db failed!", ">data unavailable"],
-            "0 of 1 tasks run; node host-node1 is down",
+            "db is down (0/1 running): node host-node1 is down",
         ),
         (
             "the daemon of a node has stopped",
@@ -222,7 +222,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 w.rest(10);
             },
             &["node2 disconnected", ">web at-risk"],
-            "service web is not monitored",
+            "web has an unknown status",
         ),
         (
             "the node of the database is drained",
@@ -252,7 +252,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 w.rest(15);
             },
             &["data missing!", ">db at-risk!"],
-            "service db has lost its data",
+            "db lost its data",
         ),
         (
             "two nodes have the volume of a new service",
@@ -294,7 +294,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
         ),
         (
             "a node is older",
-            |w| w.set_wire_versions(WIRE, skep_proto::formats::OLDEST_WIRE),
+            |w| w.set_engine_version("node0", "1"),
             &[" mixed-versions"],
             "1 on host-node0; 2 on host-node1, host-node2",
         ),
@@ -317,7 +317,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 w.start("pinned", pinned);
             },
             &["node2 paused.", ">pinned unplaced!"],
-            "can't place task pinned.1",
+            "can't schedule pinned.1",
         ),
         (
             "a health check fails",
@@ -328,7 +328,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 w.must(vec![Action::new(TaskChange { id: task.id, status: Some(status), ..TaskChange::default() })]);
             },
             &["web unhealthy"],
-            "fails: refused",
+            "failed its health check: refused",
         ),
         (
             "a task waits for its restart",
@@ -359,7 +359,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "skep service rollback web",
         ),
         ("a job has completed", |w| job(w, TaskState::Complete), &[], ""),
-        ("a job has failed", |w| job(w, TaskState::Failed), &["job job-failed"], "is not started again"),
+        ("a job has failed", |w| job(w, TaskState::Failed), &["job job-failed"], "not restarting"),
         (
             "a service has ended as its policy allows",
             |w| {
@@ -384,7 +384,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 }
             },
             &["quits failed!"],
-            "has exited with 0",
+            "exited with code 0",
         ),
         (
             "a service with a published port has ended as its policy allows",
@@ -397,7 +397,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 w.rest(2);
             },
             &["server failed!"],
-            "has exited with 0",
+            "exited with code 0",
         ),
         (
             "a reboot has ended a task that is never restarted",
@@ -411,7 +411,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 w.turn(500, 0);
             },
             &["once failed!"],
-            "is not started again",
+            "not restarting",
         ),
         (
             "no node is suitable for a global service",
@@ -472,10 +472,10 @@ fn a_crash_loop_is_named_while_its_task_runs_and_until_it_has_lasted() {
 fn the_quorum_is_judged_by_what_the_manager_observes() {
     let lost = || Consensus::Unconfirmed("no answer".into());
     for (consensus, voters, absent, expected) in [
-        (Consensus::Working, 1, &[][..], &[][..]),
-        (Consensus::Working, 2, &[], &[" fragile-quorum."]),
-        (Consensus::Working, 3, &[], &[]),
-        (Consensus::Working, 3, &[2], &[" fragile-quorum", "node2 unreachable"]),
+        (Consensus::Healthy, 1, &[][..], &[][..]),
+        (Consensus::Healthy, 2, &[], &[" fragile-quorum."]),
+        (Consensus::Healthy, 3, &[], &[]),
+        (Consensus::Healthy, 3, &[2], &[" fragile-quorum", "node2 unreachable"]),
         (lost(), 3, &[2], &[" no-leader!"]),
         (lost(), 3, &[1, 2], &[" no-quorum!"]),
         (Consensus::Stalled { is_disk_full: true }, 1, &[], &[" not-storing!"]),
@@ -495,7 +495,7 @@ fn the_quorum_is_judged_by_what_the_manager_observes() {
         let word = conditions::of_object(&w.state, &observed, "web").unwrap().selected.remove(0).state;
         assert_eq!(word, if report.current { "healthy" } else { "unknown" });
         assert!(report.conditions.iter().all(|found| found.since_ns == 0), "all nodes are ready");
-        assert_eq!(report.current, consensus == Consensus::Working);
+        assert_eq!(report.current, consensus == Consensus::Healthy);
     }
 }
 
@@ -591,7 +591,7 @@ fn crash(w: &mut Stepper, tasks: &[Task], error: &str) -> usize {
     w.must(actions);
     assert_eq!(failures::record(&w.state, &reports, UnixTime::from_ns(w.now)), [], "a repeated report changes nothing");
     // The managers then ignore the reports of the machines, which have another error.
-    w.must(tasks.iter().map(|it| crate::fixtures::report(&it.id, &it.node_id, TaskState::Failed, w.now)).collect());
+    w.must(tasks.iter().map(|task| crate::fixtures::report(&task.id, &task.node_id, TaskState::Failed, w.now)).collect());
     tasks.iter().for_each(|task| w.fail(&task.id));
     written
 }
@@ -683,7 +683,7 @@ fn a_run_that_hangs_is_a_warning_and_fails_at_its_time_limit() {
     assert_eq!(status(&w), ["job run-missed."]);
     w.rest(160);
     assert_eq!(status(&w), ["job run-overdue"]);
-    assert!(texts(&w).contains("run 2 has not ended after 2m3") && texts(&w).contains("2 runs were"), "{}", texts(&w));
+    assert!(texts(&w).contains("run 2 is still running after 2m3") && texts(&w).contains("2 runs were"), "{}", texts(&w));
     w.update("job", |spec| label(spec, "skep.schedule.timeout", "160s"));
     w.rest(10);
     assert_eq!(w.ready("job").len(), 1);

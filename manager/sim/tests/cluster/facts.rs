@@ -1,7 +1,7 @@
 //! Nodes that report faults: what is stored, and where tasks go.
 
-use skep_plan::facts::{self, NodeReport};
 use skep_proto::id::NodeId;
+use skep_domain::facts::{NodeReport, self};
 
 use super::*;
 
@@ -49,7 +49,7 @@ fn a_node_with_a_bad_disk_is_chosen_last_or_never() {
         (DiskState::Full, 0, ""),
         (DiskState::Exhausted, 0, "disk full on 1 node"),
         (DiskState::Failed, 0, "disk errors on 1 node"),
-        (DiskState::Stalled, 0, "disk not answering on 1 node"),
+        (DiskState::Stalled, 0, "disk not responding on 1 node"),
     ] {
         let mut w = world(2);
         report_disk(&mut w, "node0", Some(state));

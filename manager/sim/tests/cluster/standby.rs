@@ -1,4 +1,4 @@
-//! When the owner of a volume needs a lease. The nodes of scripts are never managers, so they can't show that.
+//! When the primary of a volume needs a lease. The nodes of scripts are never managers, so they can't show that.
 
 use skep_proto::id::{NodeFactsId, VolumeId};
 
@@ -28,25 +28,25 @@ fn a_lease_is_needed_only_while_the_managers_can_do_without_either_node() {
     mount.volume.get_or_insert_default().labels.insert("skep.volume.standby".into(), "auto".into());
     container(&mut db).mounts = vec![mount];
     w.start("db", db);
-    let owner = w.tasks("db")[0].node_id.clone();
+    let primary = w.tasks("db")[0].node_id.clone();
     let copy = VolumeFacts { subvolume: "first".into(), is_plain: true, ..VolumeFacts::default() };
-    report(&mut w, &owner, |facts| _ = facts.volumes.get_or_insert_default().present.insert("data".into(), copy));
+    report(&mut w, &primary, |facts| _ = facts.volumes.get_or_insert_default().present.insert("data".into(), copy));
     let Standby { id, node_id, .. } = standby(&w);
     let copies = vec![StandbyReport { id, is_current: true, ..StandbyReport::default() }];
     report(&mut w, &node_id, |facts| facts.standby = Some(StandbyFacts { copies, ..StandbyFacts::default() }));
-    assert_ne!(standby(&w).term, 0);
+    assert_ne!(standby(&w).epoch, 0);
 
-    // Now the loss of the standby would stop the owner.
-    let third = w.machines().into_iter().find(|node| ![&owner, &node_id].contains(&node)).unwrap();
+    // Now the loss of the standby would stop the primary.
+    let third = w.machines().into_iter().find(|node| ![&primary, &node_id].contains(&node)).unwrap();
     w.cut_off(&third, PortAnswer::None);
     w.rest(20);
-    assert_eq!(standby(&w).term, 0);
-    assert!(reports(&w, "needs three working managers"));
+    assert_eq!(standby(&w).epoch, 0);
+    assert!(reports(&w, "needs three reachable managers"));
 
     w.set_connected(&third, true);
     w.rest(4);
-    let term = standby(&w).term;
-    w.cut_off(&owner, PortAnswer::None);
+    let epoch = standby(&w).epoch;
+    w.cut_off(&primary, PortAnswer::None);
     w.rest(20);
-    assert!(term != 0 && standby(&w).term == term);
+    assert!(epoch != 0 && standby(&w).epoch == epoch);
 }

@@ -219,7 +219,7 @@ impl Handle {
         common(&mut message, end.mac, end.mtu, end.master, end.up, end.namespace);
         let mut other = named(peer.name, what)?;
         common(&mut other, peer.mac, peer.mtu, None, false, peer.namespace);
-        // By default, the kernel creates a queue for each processor and then removes all but one, which is slow.
+        // By default, the kernel creates a queue for each CPU and then removes all but one, which is slow.
         for end in [&mut message, &mut other] {
             end.attributes.extend([LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)]);
         }

@@ -27,7 +27,7 @@ impl Sender {
     /// The other nodes on a network. `sources`: see [`Desired::peer_sources`](crate::Desired::peer_sources).
     pub(super) fn all(network: &Overlay, sources: &BTreeMap<String, IpAddr>) -> BTreeSet<Self> {
         let peers = network.peers.iter().filter(|(_, peer)| peer.balancer != network.balancer);
-        // Tasks can only reply on the ingress network. A lost node that still gets visitors may pass them on.
+        // Tasks can only reply on the ingress network. A lost node that still gets clients may pass them on.
         let peers = peers.filter(|(_, peer)| !peer.lost || network.ingress);
         // NAT does not change the packets inside the tunnel.
         let translated = |id: &String| sources.get(id).copied().filter(|_| !network.encrypted);

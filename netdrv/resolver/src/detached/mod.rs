@@ -8,4 +8,4 @@ mod outside;
 
 pub use connection::Connection;
 pub use inside::{detach, drop_privileges, forbid_children, removed};
-pub use outside::{Detached, Host, RESPONSE_TIMEOUT, program_name};
+pub use outside::{Detached, Host, RESPONSE_TIMEOUT, binary_name};

@@ -17,17 +17,17 @@ use tokio::net::UnixStream;
 
 use super::connection::Connection;
 
-/// The running program, also after its file was replaced.
-const PROGRAM: &str = "/proc/self/exe";
-/// How long the process may take to start, to answer, and to exit: it may get little processor time.
+/// The running binary, also after its file was replaced.
+const BINARY: &str = "/proc/self/exe";
+/// How long the process may take to start, to answer, and to exit: it may get little CPU time.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where a process runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Host {
-    /// In a process of its own. The running program must call its main function for the arguments `COMMAND DIRECTORY`.
+    /// In a process of its own. The running binary must call its main function for the arguments `COMMAND DIRECTORY`.
     Process,
-    /// In a thread of the running program, with its privileges. For programs other than `skep`.
+    /// In a thread of the running binary, with its privileges. For binaries other than `skep`.
     #[default]
     Thread,
 }
@@ -121,15 +121,15 @@ impl Detached {
 }
 
 fn spawn(verb: &str, directory: &Path, listener: UnixListener) -> io::Result<Pid> {
-    let mut command = Command::new(PROGRAM);
+    let mut command = Command::new(BINARY);
     command.arg0("skep").arg(verb).arg(std::path::absolute(directory)?).env_clear();
     command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::null());
     Ok(Pid::from_child(&command.spawn()?))
 }
 
-/// Identifies the running program. While a process runs it, nobody can change the file or reuse its inode.
-pub fn program_name() -> io::Result<String> {
-    fs::metadata(PROGRAM).map(|file| format!("{}-{}", file.dev(), file.ino()))
+/// Identifies the running binary. While a process runs it, nobody can change the file or reuse its inode.
+pub fn binary_name() -> io::Result<String> {
+    fs::metadata(BINARY).map(|file| format!("{}-{}", file.dev(), file.ino()))
 }
 
 /// A path of a file in `directory` that fits into the address of a socket.

@@ -119,7 +119,7 @@ impl Injector<'_> {
             Fault::Starve(target) => ("daemon runs a tenth of the time", vec![one(target)?]),
             Fault::Throttle(nodes, percent) => {
                 let nodes = named(nodes);
-                return Ok((format!("{} daemon gets {percent} % of a processor", nodes.join(",")), nodes));
+                return Ok((format!("{} daemon gets {percent} % of a CPU", nodes.join(",")), nodes));
             }
             Fault::Demote(node) => ("demoted", named(&[*node])),
             Fault::Promote(node) => ("promoted", named(&[*node])),

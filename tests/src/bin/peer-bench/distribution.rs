@@ -38,7 +38,7 @@ pub(crate) fn measure() -> Result<()> {
     let ((received_seconds, seconds), limit_seconds) = (seconds?, f64::from(BYTES) * 8.0 / f64::from(BITS_PER_SECOND));
     let text = format!(
         "one node has an image with {} MB of random data, and {RECEIVERS} others get a task with it. Each node sends {} Mbit/s at most. \
-         All nodes unpack the layer at the same time, on the processors and the disk of one machine.\n\n\
+         All nodes unpack the layer at the same time, on the CPUs and the disk of one machine.\n\n\
          | what | s | ratio |\n|---|---|---|\n| one copy over one link | {limit_seconds:.0} | 1 |\n\
          | until the slowest node has the layer | {received_seconds:.0} | {:.2} |\n| until all tasks run | {seconds:.0} | {:.2} |\n",
         BYTES / 1_000_000,

@@ -18,7 +18,7 @@ const UPGRADED: &[u8] = b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrad
 /// The size of pipes and buffers.
 const CHUNK: usize = 256 << 10;
 
-/// Answers on a new socket until this program ends.
+/// Answers on a new socket until this process ends.
 pub(crate) fn serve(socket: &Path) -> Result<()> {
     let (listener, mut engine) = (UnixListener::bind(socket)?, MinimalEngine::default());
     // After an error, the client fails.

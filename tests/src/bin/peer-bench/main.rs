@@ -13,7 +13,7 @@ mod git;
 mod growth;
 mod images;
 mod logs;
-mod page;
+mod dashboard;
 mod releases;
 mod report;
 mod router;
@@ -49,7 +49,7 @@ const PARTS: [(&str, Part); 16] = [
     ("volumes", volumes::measure),
     ("standby", standby::measure),
     ("git", git::measure),
-    ("page", page::measure),
+    ("dashboard", dashboard::measure),
     ("router", router::compare_speed),
     ("router-memory", router::compare_memory),
     ("releases", releases::compare),

@@ -88,7 +88,7 @@ pub(crate) fn directory() -> PathBuf {
 
 /// Stores the raw results of a part, and replaces its section. `text` continues "Made by `make bench PART=...`: ".
 pub(crate) fn publish(part: &str, heading: &str, text: &str, raw: &impl Serialize) -> Result<()> {
-    let origin = skep_tests::origin_of_figures()?;
+    let origin = skep_tests::origin_of_results()?;
     let stored = serde_json::json!({ "origin": origin, "results": raw });
     fs::write(directory().join(format!("{part}.json")), format!("{stored}\n"))?;
     let footer = format!("{origin}. [Raw results](benchmarks/{part}.json).");

@@ -40,7 +40,7 @@ pub(crate) fn measure() -> Result<()> {
         measured?;
     }
     let text = format!(
-        "the database and the load of the section above. All nodes share the processors and one disk.\n\n\
+        "the database and the load of the section above. All nodes share the CPUs and one disk.\n\n\
          | what | result | budget |\n|---|---|---|\n{}",
         rows.concat()
     );
@@ -117,7 +117,7 @@ fn await_standby(lab: &Lab, name: &str) -> Result<()> {
     retry(COPY_DEADLINE, Duration::from_secs(1), "the standby", || {
         let listed = api(&lab.socket("n1"), "/swarm/volumes")?;
         let is_ready =
-            |it: &Value| it["Name"] == name && it["Standby"]["Automatic"] == true && it["Standby"]["Current"] == true;
+            |volume: &Value| volume["Name"] == name && volume["Standby"]["Automatic"] == true && volume["Standby"]["Current"] == true;
         ensure!(listed.as_array().into_iter().flatten().any(is_ready), "{listed}");
         Ok(())
     })

@@ -1,4 +1,4 @@
-//! Measures the throughput of a TCP stream between containers of two nodes. This program runs at both ends, in the
+//! Measures the throughput of a TCP stream between containers of two nodes. This binary runs at both ends, in the
 //! containers' network namespaces.
 
 use std::io::{Read, Write};

@@ -16,7 +16,7 @@ use serde_json::json;
 use skep_lab::{Lab, Plan, Stage};
 use skep_tests::lookups::Lookups;
 use skep_tests::notes::{self, Notes};
-use skep_tests::{Cluster, Load, program, request};
+use skep_tests::{Cluster, Load, artifact, request};
 
 const NODES: usize = 5;
 const MANAGERS: usize = 3;
@@ -30,15 +30,15 @@ const REQUESTS: usize = 100;
 /// Replaces the nodes of a cluster of an earlier version one by one
 #[derive(Debug, Parser)]
 struct Args {
-    /// The earlier `skep` program
+    /// The earlier `skep` binary
     #[arg(long)]
     from: PathBuf,
 }
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    // `skep upgrade` replaces the file of each node, so each one has its own name for the earlier program.
-    let beside = args.from.parent().context("the earlier program has no directory")?;
+    // `skep upgrade` replaces the file of each node, so each one has its own name for the earlier binary.
+    let beside = args.from.parent().context("the earlier binary has no directory")?;
     let files = tempfile::Builder::new().prefix("nodes").tempdir_in(beside)?;
     let cluster = earlier_cluster(&args.from, files.path())?;
     let done = with_stack(&cluster, &args.from, || upgrade(&cluster.lab, &cluster));
@@ -52,7 +52,7 @@ fn earlier_cluster(from: &Path, files: &Path) -> Result<Cluster> {
     for node in cluster.lab.nodes() {
         let own = files.join(&node);
         std::fs::hard_link(from, &own)?;
-        cluster.lab.set_program(&node, &own)?;
+        cluster.lab.set_binary(&node, &own)?;
     }
     let plan = Plan {
         name: cluster.name().to_owned(),
@@ -62,8 +62,8 @@ fn earlier_cluster(from: &Path, files: &Path) -> Result<Cluster> {
         disk: None,
         virtual_machines: false,
     };
-    cluster.lab = Lab::up(&plan, &program("skep")?, &mut |line| eprintln!("{line}"))?;
-    let image = program("whoami.tar")?;
+    cluster.lab = Lab::up(&plan, &artifact("skep")?, &mut |line| eprintln!("{line}"))?;
+    let image = artifact("whoami.tar")?;
     for node in cluster.lab.nodes() {
         cluster.skep(&node, &["image", "load", "--input", &image.to_string_lossy()])?;
     }
@@ -72,7 +72,7 @@ fn earlier_cluster(from: &Path, files: &Path) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Deploys a stack with the earlier program, and checks after the upgrade that this version takes it over.
+/// Deploys a stack with the earlier binary, and checks after the upgrade that this version takes it over.
 fn with_stack(cluster: &Cluster, earlier: &Path, upgrade: impl FnOnce() -> Result<()>) -> Result<()> {
     let (stack, home) = (Notes::of(cluster), format!("n{NODES}"));
     stack.create(earlier, &home)?;
@@ -115,7 +115,7 @@ fn upgrade(lab: &Lab, cluster: &Cluster) -> Result<()> {
     let (done, written) = std::thread::scope(|scope| {
         let (running, stop) = mpsc::channel();
         let writer = scope.spawn(move || write(&managers, &stop));
-        let done = replace_programs(lab, cluster, &load);
+        let done = replace_binaries(lab, cluster, &load);
         drop(running);
         (done, writer.join())
     });
@@ -137,9 +137,9 @@ fn upgrade(lab: &Lab, cluster: &Cluster) -> Result<()> {
 }
 
 /// Upgrades the nodes with `skep upgrade`.
-fn replace_programs(lab: &Lab, cluster: &Cluster, load: &Load) -> Result<()> {
+fn replace_binaries(lab: &Lab, cluster: &Cluster, load: &Load) -> Result<()> {
     let (tasks, processes) = (cluster.wait_for_tasks("n1", "web", NODES)?, containers(lab));
-    print!("{}", cluster.upgrade(&program("skep")?, &[])?);
+    print!("{}", cluster.upgrade(&artifact("skep")?, &[])?);
     load.more(REQUESTS)?;
     ensure!(cluster.wait_for_tasks("n1", "web", NODES)? == tasks, "tasks were replaced");
     ensure!(containers(lab) == processes, "containers did not outlive the daemons");

@@ -1,4 +1,4 @@
-//! The stacks of `examples/`, deployed from their own files and used as a visitor would. `tests/examples/images.py`
+//! The stacks of `examples/`, deployed from their own files and used as a client would. `tests/examples/images.py`
 //! makes their images.
 
 mod long {
@@ -142,7 +142,7 @@ mod long {
         ensure!(refusal.to_string().contains("403"), "{refusal}");
         let account = "weblog_title=Bees&user_name=anna&admin_password=p&admin_password2=p&admin_email=a@example.com";
         blog.visit(&format!("--data '{account}'"), "/wp-admin/install.php?step=2", "Success!")?;
-        blog.run("sed -i 's|^VISITORS=.*|VISITORS=0.0.0.0/0,::/0|' .env; skep stack deploy site")?;
+        blog.run("sed -i 's|^ALLOW_FROM=.*|ALLOW_FROM=0.0.0.0/0,::/0|' .env; skep stack deploy site")?;
         eventually("the blog is public", || blog.visit(&stranger, "/", "Hello world!"))?;
 
         blog.visit("--data 'log=anna&pwd=p'", "/wp-login.php", "Dashboard")?;

@@ -63,11 +63,11 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
     // The managers can't stop a container of a user.
     cluster.skep(
         "n4",
-        &["run", "--detach", "--name", "visitor", "--volume", "notes:/notes", "busybox", "sleep", "1000"],
+        &["run", "--detach", "--name", "reader", "--volume", "notes:/notes", "busybox", "sleep", "1000"],
     )?;
-    cluster.skep("n4", &["exec", "visitor", "sh", "-c", "echo moved > /notes/file"])?;
-    refused(&cluster, "volume move db n5", "volume notes is in use by container visitor")?;
-    cluster.skep("n4", &["kill", "visitor"])?;
+    cluster.skep("n4", &["exec", "reader", "sh", "-c", "echo moved > /notes/file"])?;
+    refused(&cluster, "volume move db n5", "volume notes is in use by container reader")?;
+    cluster.skep("n4", &["kill", "reader"])?;
 
     skep(&cluster, "volume move --detach db n5")?;
     await_stage(&cluster, "stopping")?;
@@ -111,12 +111,12 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
         drain.join().expect("the thread does not panic")
     })?;
     ensure!(drained.contains("volumes db, notes: on node n5") && drained.contains("n4: no tasks left"), "{drained}");
-    let kept = lab.data_dir("n4").join("engine/volumes/.kept/db/_data/rows");
-    assert_on(&cluster, "n5", &eventually("the copy that the source keeps", || Ok(std::fs::read_to_string(&kept)?))?)?;
+    let retained = lab.data_dir("n4").join("engine/volumes/.kept/db/_data/rows");
+    assert_on(&cluster, "n5", &eventually("the copy that the source keeps", || Ok(std::fs::read_to_string(&retained)?))?)?;
     assert_eq!(skep(&cluster, "exec db.1 cat /notes/file")?, "moved\n");
 
     // Neither an old nor a new container of the source gets the outdated copy, or an empty volume.
-    for command in [&["start", "visitor"][..], &["run", "--volume", "db:/db", "busybox", "true"]] {
+    for command in [&["start", "reader"][..], &["run", "--volume", "db:/db", "busybox", "true"]] {
         eventually("the retirement of the source's copy", || {
             let result = cluster.skep("n4", command).map_err(|error| format!("{error:#}"));
             assert!(result.is_err(), "{command:?}");
@@ -137,9 +137,9 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
         skep(&cluster, &format!("volume move {line}"))?;
     }
     assert_eq!(created("n3")?, created_first, "its backups would belong to another volume");
-    eventually("the kept copy in the list", || {
+    eventually("the retained copy in the list", || {
         let listed = skep(&cluster, "volume ls --all")?;
-        ensure!(listed.lines().any(|line| line.contains("n5/spare") && line.contains("kept")), "{listed}");
+        ensure!(listed.lines().any(|line| line.contains("n5/spare") && line.contains("retained")), "{listed}");
         Ok(())
     })?;
     refused(&cluster, "volume move --adopt spare n5", "before it moved")?;
@@ -156,12 +156,12 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
     // A manager removes the copy that it keeps only if the user names its node.
     skep(&cluster, "volume move spare n2")?;
     skep(&cluster, "volume move spare n5")?;
-    let kept = lab.data_dir("n2").join("engine/volumes/.kept/spare");
-    eventually("the kept copy", || Ok(std::fs::metadata(&kept)?))?;
+    let retained = lab.data_dir("n2").join("engine/volumes/.kept/spare");
+    eventually("the retained copy", || Ok(std::fs::metadata(&retained)?))?;
     refused(&cluster, "volume create spare", "was moved to another node")?;
     refused(&cluster, "volume rm spare", "volume spare is on node n5")?;
     skep(&cluster, "volume rm n2/spare")?;
     refused(&cluster, "volume rm n2/spare", "no such volume")?;
-    assert!(!kept.exists() && created("n5")? == created_first);
+    assert!(!retained.exists() && created("n5")? == created_first);
     cluster.down()
 }

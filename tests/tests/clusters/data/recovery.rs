@@ -9,7 +9,7 @@ use skep_tests::{Cluster, eventually};
 use tempfile::TempDir;
 
 /// Presses the button for the recovery of the volume `data`, and confirms first another plan and then the one shown.
-const ON_THE_PAGE: &str = r#"
+const IN_THE_DASHBOARD: &str = r#"
 skep ui --no-open --listen 127.0.0.1:7000 > login 2>&1 &
 trap "kill $!" EXIT
 until grep -qs http: login; do sleep 0.1; done
@@ -94,7 +94,7 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
         "skep swarm backups enable $PWD/all --secret backup --keep 1 --schedule '0 0 29 2 *'",
         "exit code 1: cat",
     )?;
-    site.prints("n1", "skep status --all || true", "backup of volume data has failed")?;
+    site.prints("n1", "skep status --all || true", "backup of volume data failed")?;
     fs::write(site.file("n2", "data/rows")?, "first")?;
     site.prints("n1", "skep swarm backups now", "volume data: backed up")?;
     site.refuses("n1", "skep secret rm backup", "in use by the backups")?;
@@ -127,7 +127,7 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
     if has_btrfs {
         let labels = "volume-label=skep.volume.standby=manual,volume-label=skep.backup.dump=cat /data/rows";
         site.run("n1", &format!("skep service update --mount-add 'source=data,target=/data,{labels}' db"))?;
-        eventually("the conversion", || site.prints("n1", "skep status --all || true", "no other node is active"))?;
+        eventually("the conversion", || site.prints("n1", "skep status --all || true", "no other node can be its standby"))?;
         eventually("the task", || site.run("n1", "skep exec db true"))?;
     }
     site.run("n1", "skep swarm backups now")?;
@@ -145,9 +145,9 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
     site.prints("n3", &restore, "The services run")?;
     site.prints("n3", "skep exec db cat /data/rows /data/skep.dump", "secondsecond")?;
     if has_btrfs {
-        // A conversion would have left a kept copy.
+        // A conversion would have left a retained copy.
         let [data, cache]: [Result<std::path::PathBuf>; 2] = [subvolume("n3", "data"), subvolume("n3", "cache")];
-        ensure!(data?.parent() == cache?.parent() && !site.run("n3", "skep volume ls --all")?.contains("kept"));
+        ensure!(data?.parent() == cache?.parent() && !site.run("n3", "skep volume ls --all")?.contains("retained"));
     }
     site.refuses("n3", "skep swarm backups now", "not enabled")?;
 
@@ -160,7 +160,7 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
 }
 
 #[test]
-fn a_recovery_takes_the_newer_of_a_kept_copy_and_a_backup() -> Result<()> {
+fn a_recovery_takes_the_newer_of_a_retained_copy_and_a_backup() -> Result<()> {
     let site = Site::up("recover-kept", 3)?;
     site.start_db("--mount source=data,target=/data")?;
     fs::write(site.file("n2", "data/rows")?, "backed up")?;
@@ -172,14 +172,14 @@ fn a_recovery_takes_the_newer_of_a_kept_copy_and_a_backup() -> Result<()> {
     fs::write(site.file("n2", "data/rows")?, "kept")?;
     site.run("n1", "skep volume move data n3")?;
     eventually("the last backup on the next node", || site.prints("n3", "skep volume ls", " ago"))?;
-    eventually("the kept copy", || site.prints("n1", "skep volume ls --all", "kept"))?;
+    eventually("the retained copy", || site.prints("n1", "skep volume ls --all", "retained"))?;
 
     site.lose("n3")?;
     site.prints("n1", "skep volume backups data", "n2")?;
     site.run("n1", "skep volume restore --node n1 data")?;
     assert_eq!(fs::read_to_string(site.file("n1", "data/rows")?)?, "backed up");
     site.refuses("n1", "skep volume recover --yes --to n1 data", "newest copy of volume data is on node n2")?;
-    site.prints("n1", ON_THE_PAGE, "The volume is on n2")?;
+    site.prints("n1", IN_THE_DASHBOARD, "The volume is on n2")?;
     eventually("the service", || site.prints("n1", "skep exec db cat /data/rows", "kept"))?;
     site.cluster.down()
 }
@@ -311,7 +311,7 @@ services:
         fs::write(site.file("n4", "data/rows")?, "rows")?;
         ensure!(round.wait()?.success(), "the round has failed");
 
-        ["n1", "n2", "n3", "n4"].into_iter().filter(|it| *it != leader).try_for_each(|it| site.cluster.lab.kill(it))?;
+        ["n1", "n2", "n3", "n4"].into_iter().filter(|node| *node != leader).try_for_each(|node| site.cluster.lab.kill(node))?;
         site.run("n5", &format!("set -a; . ./env; skep swarm restore --yes --advertise-addr {address} s3://bucket/a"))?;
         site.prints("n5", "skep exec db cat /data/rows /origin /run/secrets/backup", "rowsbuilt\nRESTIC")?;
         site.prints("n5", "skep swarm backups enable", "volume data: backed up")?;

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use skep_lab::Stage;
-use skep_tests::{Cluster, client, eventually, program};
+use skep_tests::{Cluster, client, eventually, artifact};
 
 /// The scripts that need an image with a server.
 const SCRIPTS_WITH_SERVICES: [&str; 2] = ["sdk.py", "dockerode.js"];
@@ -18,7 +18,7 @@ const SCRIPTS_WITH_SERVICES: [&str; 2] = ["sdk.py", "dockerode.js"];
 fn run(what: &str, interpreter: &str, library: (&str, &Path), script: &str, more: &[&str]) -> Result<()> {
     let cluster = Cluster::staged(what, 1, 1, Stage::Daemons)?;
     let (lab, node) = (&cluster.lab, "n1");
-    lab.skep_ok(node, &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()])?;
+    lab.skep_ok(node, &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
     cluster.load_shell(node)?;
     let image = if SCRIPTS_WITH_SERVICES.contains(&script) { "whoami" } else { "busybox" };
     let output = Command::new("timeout")
@@ -51,7 +51,7 @@ fn the_python_sdk_works_with_containers() -> Result<()> {
 
 #[test]
 fn interactive_containers_work_in_a_terminal() -> Result<()> {
-    let skep = program("skep")?;
+    let skep = artifact("skep")?;
     let mut clients = vec![skep.to_string_lossy().into_owned()];
     if Command::new("docker").arg("--version").output().is_ok() {
         clients.push("docker".to_owned());

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Lab, Stage};
-use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, program};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, artifact};
 
 fn docker(lab: &Lab, args: &[&str]) -> Result<String> {
     skep_tests::docker(lab, "n1", None, args)
@@ -59,7 +59,7 @@ fn docker_containers_work_before_in_and_after_a_swarm() -> Result<()> {
     }
     let cluster = Cluster::staged("containers", 1, 1, Stage::Daemons)?;
     let lab = &cluster.lab;
-    cluster.skep("n1", &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()])?;
+    cluster.skep("n1", &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
     let address: SocketAddr = format!("{}:8080", lab.address("n1")?).parse()?;
     let answers = || lab.ask(OUTSIDE, address, REQUEST_TIMEOUT);
     // A server needs some time to start.
@@ -419,7 +419,7 @@ fn copying_never_follows_links_out_of_a_container() -> Result<()> {
     // Unpacking an archive must not run programs of the container.
     let packed = Command::new("tar").args(["-czf", "-", "-C"]).arg(place.path()).arg("own").output()?;
     ensure!(packed.status.success());
-    let mut copy = cluster.lab.exec("n1", &program("skep")?.to_string_lossy())?;
+    let mut copy = cluster.lab.exec("n1", &artifact("skep")?.to_string_lossy())?;
     let mut copy = copy.args(["cp", "-", "hostile:/"]).stdin(std::process::Stdio::piped()).spawn()?;
     copy.stdin.take().context("no input")?.write_all(&packed.stdout)?;
     ensure!(copy.wait()?.success(), "a compressed archive was refused");

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::Stage;
-use skep_tests::{Cluster, DEADLINE, eventually, program, shell_archive};
+use skep_tests::{Cluster, DEADLINE, eventually, artifact, shell_archive};
 
 /// How long the daemon may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -50,7 +50,7 @@ impl Directories {
     /// Runs a `skep` command with this daemon.
     fn skep(&self, args: &[&str]) -> Result<String> {
         let mut command = Command::new("timeout");
-        command.arg("20").arg(program("skep")?).args(args);
+        command.arg("20").arg(artifact("skep")?).args(args);
         let output = command.env("SKEP_HOST", format!("unix://{}", self.socket().display())).output()?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         ensure!(output.status.success(), "{args:?}: {text}{}", String::from_utf8_lossy(&output.stderr));
@@ -188,7 +188,7 @@ impl Drop for Daemon {
 /// The command that starts a daemon with these directories. `run` and `socket`: the names of its run directory and
 /// socket.
 fn command(cluster: &Cluster, directories: &Directories, run: &str, socket: &str) -> Result<Command> {
-    let mut command = cluster.lab.exec("n1", &program("skep")?.to_string_lossy())?;
+    let mut command = cluster.lab.exec("n1", &artifact("skep")?.to_string_lossy())?;
     command
         .arg("daemon")
         .args(["--config".as_ref(), directories.settings().as_os_str()])
@@ -414,7 +414,7 @@ fn api_clients_can_use_tls_and_ssh() -> Result<()> {
         ensure!(output.status.success(), "{text}");
         Ok(text)
     };
-    let skep = program("skep")?;
+    let skep = artifact("skep")?;
     let version = ["version", "--format", "{{.Server.Version}}"];
     let with = |host: &'static str| [&["--host", host], &version[..]].concat();
     let mut clients = vec![skep.clone()];

@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Lab, Stage};
-use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, program};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, artifact};
 
 /// A version of the docker client, and the lab that it controls.
 struct Docker<'a> {
@@ -279,7 +279,7 @@ fn run_first_steps(docker: &Docker<'_>) -> Result<()> {
     })?;
     assert!(nodes.contains("n1 Ready Leader"), "{nodes}");
     let events = Events::follow(docker, "n1")?;
-    let image = program("whoami.tar")?;
+    let image = artifact("whoami.tar")?;
     for node in lab.nodes() {
         docker.run(&node, &["image", "load", "-i", &image.to_string_lossy()])?;
         assert!(docker.run(&node, &["image", "ls"])?.contains("whoami"));

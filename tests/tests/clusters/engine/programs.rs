@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use skep_lab::{Lab, Stage};
 use skep_tests::peer::Peer;
-use skep_tests::{Cluster, eventually, program};
+use skep_tests::{Cluster, eventually, artifact};
 
 /// A request, and what its answer must contain.
 struct Call {
@@ -361,7 +361,7 @@ fn ask_docker(lab: &Lab, image: &Path) -> Result<()> {
 #[test]
 fn requests_of_web_interfaces_are_answered_as_by_docker() -> Result<()> {
     let cluster = Cluster::staged("programs", 1, 1, Stage::Daemons)?;
-    let (lab, image) = (&cluster.lab, program("whoami.tar")?);
+    let (lab, image) = (&cluster.lab, artifact("whoami.tar")?);
     if std::env::var_os("SKEP_PEER").is_some() {
         ask_docker(lab, &image)?;
     }

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Lab, Stage};
-use skep_tests::{Cluster, client, eventually, program};
+use skep_tests::{Cluster, client, eventually, artifact};
 use tempfile::TempDir;
 
 /// The user `ann` with the password `secret`, in the format of htpasswd.
@@ -153,7 +153,7 @@ fn images_are_pushed_to_a_registry_and_pulled() -> Result<()> {
     let logins = tempfile::tempdir()?;
     let config = logins.path();
     let name = format!("{}/shop/web", registry.address);
-    cluster.skep("n1", &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()])?;
+    cluster.skep("n1", &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
     docker(lab, "n1", config, &["tag", "whoami", &format!("{name}:v1")])?;
 
     assert_refused(docker(lab, "n1", config, &["push", &format!("{name}:v1")]), "no basic auth credentials")?;
@@ -178,7 +178,7 @@ fn images_are_pushed_to_a_registry_and_pulled() -> Result<()> {
 
     // The commands of `skep` use the same login.
     let skep = |args: &[&str]| -> Result<String> {
-        let output = Command::new(program("skep")?)
+        let output = Command::new(artifact("skep")?)
             .args(args)
             .env("SKEP_HOST", format!("unix://{}", lab.socket("n2").display()))
             .env("DOCKER_CONFIG", config)
@@ -268,7 +268,7 @@ fn nodes_share_images_and_download_each_layer_once() -> Result<()> {
     let n1 = |args: &[&str]| docker(lab, "n1", config.path(), args);
 
     // Without a registry, nodes get the image from each other.
-    cluster.skep("n1", &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()])?;
+    cluster.skep("n1", &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
     n1(&["service", "create", "-d", "--name", "own", "--replicas", "6", "--restart-delay", "100ms", "whoami"])?;
     let nodes: std::collections::BTreeSet<String> = cluster.wait_for_tasks("n1", "own", 6)?.into_values().collect();
     ensure!(nodes.len() == 3, "only on {nodes:?}");
@@ -333,7 +333,7 @@ fn the_registry_of_a_token_gets_nothing_from_the_nodes() -> Result<()> {
     let cluster = Cluster::staged("thief", 2, 1, Stage::Swarm)?;
     let (registry, files) = (Registry::start(&cluster.lab, false)?, tempfile::tempdir()?);
     let run = |token: Option<&str>, line: &str| -> Result<String> {
-        let mut command = Command::new(program("skep")?);
+        let mut command = Command::new(artifact("skep")?);
         command.args(line.replace("HOST", &registry.address).split(' ')).current_dir(&files);
         command.env("SKEP_HOST", format!("unix://{}", cluster.lab.socket("n1").display()));
         let output = command.envs(token.map(|token| ("SKEP_TOKEN", token))).output()?;
@@ -441,7 +441,7 @@ fn the_login_of_a_token_serves_only_its_client_and_reaches_no_node() -> Result<(
     lab.restart_daemon("n1")?;
     // Each user has a directory for credentials, and all but `root` have a token.
     let run = |(user, token): (&str, Option<&str>), line: &str| -> Result<String> {
-        let mut command = Command::new(program("skep")?);
+        let mut command = Command::new(artifact("skep")?);
         command.args(line.replace("HOST", &registry.address).split(' ')).env("DOCKER_CONFIG", homes.path().join(user));
         command.env("SKEP_HOST", format!("unix://{}", lab.socket("n1").display()));
         let output = command.envs(token.map(|token| ("SKEP_TOKEN", token))).output()?;

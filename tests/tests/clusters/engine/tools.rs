@@ -9,12 +9,12 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Lab, Stage};
-use skep_tests::{Cluster, client, docker, eventually, program};
+use skep_tests::{Cluster, client, docker, eventually, artifact};
 
 /// A node with the demo image, and a directory from which an image can be built.
 fn node(what: &str, stage: Stage) -> Result<(Cluster, tempfile::TempDir)> {
     let cluster = Cluster::staged(what, 1, 1, stage)?;
-    cluster.skep("n1", &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()])?;
+    cluster.skep("n1", &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
     let directory = tempfile::tempdir()?;
     fs::write(directory.path().join("Dockerfile"), format!("FROM whoami\nLABEL built-for={what}\n"))?;
     Ok((cluster, directory))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use skep_lab::layout::OUTSIDE;
-use skep_tests::{Cluster, program, retry};
+use skep_tests::{Cluster, artifact, retry};
 
 use super::{RESPONSE_TIMEOUT, is_possible};
 
@@ -15,10 +15,10 @@ const BYSTANDER: &str = "mkfifo /pipe; sleep 100000 < /pipe & dd if=/dev/zero of
     while kill -0 $! && /bin/sleep 1; do :; done";
 /// The name of a service, its script, and what the status says about it.
 const CULPRITS: [(&str, &str, &str); 4] = [
-    ("leak", "exec tail /dev/zero", "has run out of memory"),
-    ("many", "for i in $(seq 150); do dd if=/dev/zero bs=8M | sleep 9999 & done; wait", "has run out of memory"),
-    ("files", "cat /dev/zero > /memory/file", "has run out of memory"),
-    ("fork", "while :; do (while :; do sleep 9999 & done); done 2> /dev/null", "has started too many processes"),
+    ("leak", "exec tail /dev/zero", "ran out of memory"),
+    ("many", "for i in $(seq 150); do dd if=/dev/zero bs=8M | sleep 9999 & done; wait", "ran out of memory"),
+    ("files", "cat /dev/zero > /memory/file", "ran out of memory"),
+    ("fork", "while :; do (while :; do sleep 9999 & done); done 2> /dev/null", "reached its PID limit"),
 ];
 
 fn patiently<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
@@ -34,7 +34,7 @@ fn tasks_that_leak_or_fork_harm_no_manager_and_no_other_service() -> Result<()> 
     // Each of two managers is needed for the quorum.
     let cluster = Cluster::of_virtual_machines("reserve", 2, 2)?;
     let lab = &cluster.lab;
-    cluster.skep("n1", &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()])?;
+    cluster.skep("n1", &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
     cluster.load_shell("n1")?;
     create(&cluster, "web", &["--publish", "8080:80", "whoami"])?;
     create(&cluster, "bystander", &["busybox", "sh", "-c", BYSTANDER])?;
@@ -47,7 +47,7 @@ fn tasks_that_leak_or_fork_harm_no_manager_and_no_other_service() -> Result<()> 
         let client = scope.spawn(|| -> Result<()> {
             while !is_done.load(Ordering::Relaxed) {
                 lab.ask(OUTSIDE, address, RESPONSE_TIMEOUT).context("a request to another service")?;
-                // Paces the requests: they share one emulated processor with the tasks.
+                // Paces the requests: they share one emulated CPU with the tasks.
                 std::thread::sleep(Duration::from_millis(200));
             }
             Ok(())

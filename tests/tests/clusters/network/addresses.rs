@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Stage, machine};
 use skep_net_kernel::ns::Namespace;
-use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, program};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, artifact};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
@@ -28,7 +28,7 @@ fn wait_for(cluster: &Cluster, node: &str, line: &str, expected: &str) -> Result
 
 /// Runs a program on a node or router.
 fn run(cluster: &Cluster, machine: &str, name: &str, line: &str) -> Result<()> {
-    let output = cluster.lab.init(machine)?.command(&program("skep")?, name).args(line.split(' ')).output()?;
+    let output = cluster.lab.init(machine)?.command(&artifact("skep")?, name).args(line.split(' ')).output()?;
     ensure!(output.status.success(), "{name} {line}: {output:?}");
     Ok(())
 }
@@ -45,7 +45,7 @@ fn send_from(cluster: &Cluster, machine: &str, source: &str, to: &str) -> Result
 }
 
 fn load_image(cluster: &Cluster) -> Result<()> {
-    cluster.skep("n1", &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()]).map(drop)
+    cluster.skep("n1", &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()]).map(drop)
 }
 
 /// Gives each node a task on an overlay network and in the mesh, and one on an encrypted network. Only n1 has the image

@@ -5,9 +5,9 @@ use std::os::unix::net::UnixStream;
 
 use anyhow::{Result, ensure};
 use skep_lab::Stage;
-use skep_tests::{Cluster, DEADLINE, Load, eventually, program};
+use skep_tests::{Cluster, DEADLINE, Load, eventually, artifact};
 
-use crate::routes::Visitor;
+use crate::routes::HttpClient;
 
 /// Subnets have five addresses here, and the third node gets its own in an added one.
 #[test]
@@ -22,7 +22,7 @@ fn networks_grow_without_a_restart_or_a_failed_request() -> Result<()> {
         ),
     )?;
     let join = format!("swarm join --token {} {manager}", on("n1", "swarm join-token --quiet worker")?.trim());
-    on("n1", &format!("image load --input {}", program("whoami.tar")?.display()))?;
+    on("n1", &format!("image load --input {}", artifact("whoami.tar")?.display()))?;
     on("n2", &join)?;
     on("n1", "network create --driver overlay --attachable net")?;
     on("n1", "service create --name web --publish 8080:80 --network net --label skep.http=web.test whoami")?;
@@ -46,12 +46,12 @@ fn networks_grow_without_a_restart_or_a_failed_request() -> Result<()> {
     }
 
     // Routers and containers reach the tasks in all subnets.
-    let visitor = Visitor::new(&cluster)?;
+    let http_client = HttpClient::new(&cluster)?;
     for node in cluster.lab.nodes() {
         eventually(&format!("all tasks through the router of {node}"), || {
-            let answers = visitor.curl(&node, "--insecure --fail --max-time 5 https://web.test/?n=[1-48]")?;
+            let answers = http_client.curl(&node, "--insecure --fail --max-time 5 https://web.test/?n=[1-48]")?;
             let tasks: std::collections::BTreeSet<_> =
-                answers.lines().filter(|it| it.starts_with("Hostname")).collect();
+                answers.lines().filter(|line| line.starts_with("Hostname")).collect();
             ensure!(tasks.len() == 12 && !answers.contains("curl:"), "{answers}");
             Ok(())
         })?;
@@ -78,7 +78,7 @@ fn networks_grow_without_a_restart_or_a_failed_request() -> Result<()> {
 fn all_nodes_of_a_large_cluster_publish_a_port_and_all_tasks_are_listed() -> Result<()> {
     let cluster = Cluster::up("large", 34, 1)?;
     let on = |words: &str| cluster.skep("n1", &words.split(' ').collect::<Vec<_>>());
-    on(&format!("image load --input {}", program("whoami.tar")?.display()))?;
+    on(&format!("image load --input {}", artifact("whoami.tar")?.display()))?;
     on("service create --name web --publish 8080:80 --constraint node.hostname==n2 whoami")?;
     cluster.wait_until_reachable(1)?;
     on("service update --constraint-rm node.hostname==n2 --constraint-add node.hostname==n34 web")?;

@@ -13,7 +13,7 @@ use skep_lab::Lab;
 use skep_lab::layout::{Layout, OUTSIDE};
 use skep_net_kernel::ns::Namespace;
 use skep_tests::lookups::{Lookups, lookup, namespaces};
-use skep_tests::{Cluster, DEADLINE, REQUEST_TIMEOUT, eventually, program};
+use skep_tests::{Cluster, DEADLINE, REQUEST_TIMEOUT, eventually, artifact};
 
 fn skep(cluster: &Cluster, line: &str) -> Result<String> {
     Ok(cluster.skep("n1", &line.split(' ').collect::<Vec<_>>())?.trim().to_owned())
@@ -87,11 +87,11 @@ fn names_are_resolved_without_a_daemon_and_while_the_resolver_is_replaced() -> R
     cluster.lab.restart("n1")?;
     skep(&cluster, &format!("{run} second whoami"))?;
     lookups.add(&container, "second", false);
-    ensure!(resolvers(&cluster.lab)? == before, "a daemon of the same program replaced the resolver");
+    ensure!(resolvers(&cluster.lab)? == before, "a daemon of the same binary replaced the resolver");
 
     let other = tempfile::tempdir()?;
-    std::fs::copy(program("skep")?, other.path().join("skep"))?;
-    cluster.lab.set_program("n1", &other.path().join("skep"))?;
+    std::fs::copy(artifact("skep")?, other.path().join("skep"))?;
+    cluster.lab.set_binary("n1", &other.path().join("skep"))?;
     cluster.lab.restart_daemon("n1")?;
     let replaced = resolver(&cluster.lab, before.first());
     lookups.more(5)?;
@@ -135,7 +135,7 @@ fn names_are_resolved_without_a_daemon_and_while_the_resolver_is_replaced() -> R
 }
 
 #[test]
-fn ipv6_connections_to_published_ports_outlive_the_daemon_and_its_program() -> Result<()> {
+fn ipv6_connections_to_published_ports_outlive_the_daemon_and_its_binary() -> Result<()> {
     let mut cluster = Cluster::up("portproxy", 1, 1)?;
     cluster.load_shell("n1")?;
     skep(&cluster, "run --detach --name echo --publish 7000:7 busybox nc -ll -p 7 -e cat")?;
@@ -161,8 +161,8 @@ fn ipv6_connections_to_published_ports_outlive_the_daemon_and_its_program() -> R
     connect()?;
 
     let other = tempfile::tempdir()?;
-    std::fs::copy(program("skep")?, other.path().join("skep"))?;
-    cluster.lab.set_program("n1", &other.path().join("skep"))?;
+    std::fs::copy(artifact("skep")?, other.path().join("skep"))?;
+    cluster.lab.set_binary("n1", &other.path().join("skep"))?;
     cluster.lab.restart("n1")?;
     // The old process ends with its last connection.
     proxies(&cluster.lab, 2)?;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_tests::{Cluster, client, eventually};
 
-use super::{Visitor, refused, skep};
+use super::{HttpClient, refused, skep};
 
 /// Lines in the log of the CA.
 const ORDERED: &str = "POST /order-plz";
@@ -26,18 +26,18 @@ impl Drop for Background {
 }
 
 struct Pebble<'a> {
-    visitor: &'a Visitor<'a>,
+    http_client: &'a HttpClient<'a>,
     port: u16,
     _process: Background,
 }
 
 impl<'a> Pebble<'a> {
     /// Starts a CA, and makes the swarm use it. It looks for HTTP-01 at `http_port`; its certificates last `seconds`.
-    fn start(visitor: &'a Visitor<'a>, programs: &Path, port: u16, http_port: u16, seconds: u32) -> Result<Self> {
-        let (lab, management) = (visitor.lab, port + 1000);
+    fn start(http_client: &'a HttpClient<'a>, programs: &Path, port: u16, http_port: u16, seconds: u32) -> Result<Self> {
+        let (lab, management) = (http_client.lab, port + 1000);
         let settings = serde_json::json!({"pebble": {
             "listenAddress": format!(":{port}"), "managementListenAddress": format!(":{management}"),
-            "certificate": visitor.path("ca.crt"), "privateKey": visitor.path("ca.key"), "httpPort": http_port, "tlsPort": 443,
+            "certificate": http_client.path("ca.crt"), "privateKey": http_client.path("ca.key"), "httpPort": http_port, "tlsPort": 443,
             "domainBlocklist": ["blocked.example.com"], "certificateValidityPeriod": seconds,
         }});
         let mut command = lab.exec(OUTSIDE, "env")?;
@@ -48,28 +48,28 @@ impl<'a> Pebble<'a> {
             "-dnsserver",
             "127.0.0.1:8053",
             "-config",
-            &visitor.write("pebble.json", &settings.to_string())?,
+            &http_client.write("pebble.json", &settings.to_string())?,
         ]);
-        let process = Background(command.stdout(File::create(visitor.path(&format!("{port}.log")))?).spawn()?);
+        let process = Background(command.stdout(File::create(http_client.path(&format!("{port}.log")))?).spawn()?);
         eventually("the CA answers", || {
-            visitor.expect(OUTSIDE, &format!("-k https://ca:{port}/dir"), 200, "")?;
-            let root = visitor.curl(OUTSIDE, &format!("-k https://ca:{management}/roots/0"))?;
+            http_client.expect(OUTSIDE, &format!("-k https://ca:{port}/dir"), 200, "")?;
+            let root = http_client.curl(OUTSIDE, &format!("-k https://ca:{management}/roots/0"))?;
             ensure!(root.starts_with("-----BEGIN"), "{root}");
-            visitor.trust(&root)
+            http_client.trust(&root)
         })?;
-        let (directory, roots) = (format!("https://{}:{port}/dir", lab.address(OUTSIDE)?), visitor.path("ca.crt"));
+        let (directory, roots) = (format!("https://{}:{port}/dir", lab.address(OUTSIDE)?), http_client.path("ca.crt"));
         let change = ["route", "settings", "--acme-directory", &directory, "--acme-roots", &roots.to_string_lossy()];
         eventually("the settings", || lab.skep_ok("n1", &change))?;
-        Ok(Self { visitor, port, _process: process })
+        Ok(Self { http_client, port, _process: process })
     }
 
     fn count(&self, line: &str) -> Result<usize> {
-        Ok(self.visitor.read(&format!("{}.log", self.port))?.matches(line).count())
+        Ok(self.http_client.read(&format!("{}.log", self.port))?.matches(line).count())
     }
 
     fn wait_for(&self, line: &str, count: usize) -> Result<()> {
         eventually(line, || {
-            ensure!(self.count(line)? >= count, "{}", self.visitor.read(&format!("{}.log", self.port))?);
+            ensure!(self.count(line)? >= count, "{}", self.http_client.read(&format!("{}.log", self.port))?);
             Ok(())
         })
     }
@@ -79,15 +79,15 @@ impl<'a> Pebble<'a> {
 fn names_get_certificates_through_a_change_of_leader_and_a_refusing_ca_is_left_alone() -> Result<()> {
     let Some(programs) = client("pebble").map(|root| root.join("usr/bin")) else { return Ok(()) };
     let cluster = Cluster::up("acme", 4, 3)?;
-    let (lab, visitor) = (&cluster.lab, Visitor::new(&cluster)?);
+    let (lab, http_client) = (&cluster.lab, HttpClient::new(&cluster)?);
     let leader = eventually("a leader", || cluster.leader("n1"))?;
     let follower = if leader == "n2" { "n3" } else { "n2" };
-    let _dns = start_dns(&visitor, &programs, follower)?;
+    let _dns = start_dns(&http_client, &programs, follower)?;
     let alternative = format!("IP:{}", lab.address(OUTSIDE)?);
-    visitor.self_sign("ca", &alternative, "ec -pkeyopt ec_paramgen_curve:P-256")?;
-    let ca = Pebble::start(&visitor, &programs, 14000, 80, 90 * 86_400)?;
+    http_client.self_sign("ca", &alternative, "ec -pkeyopt ec_paramgen_curve:P-256")?;
+    let ca = Pebble::start(&http_client, &programs, 14000, 80, 90 * 86_400)?;
     let all_serve =
-        |host: &str| lab.nodes().iter().try_for_each(|node| visitor.expect(node, &format!("https://{host}"), 200, ""));
+        |host: &str| lab.nodes().iter().try_for_each(|node| http_client.expect(node, &format!("https://{host}"), 200, ""));
     let create = |name: &str| {
         format!("service create --name {name} --update-monitor 1s --label skep.http={name}.example.com whoami")
     };
@@ -95,9 +95,9 @@ fn names_get_certificates_through_a_change_of_leader_and_a_refusing_ca_is_left_a
     let said = skep(&cluster, follower, &create("shop"))?;
     ensure!(said.lines().last() == Some("https://shop.example.com"), "{said}");
     eventually("all nodes serve", || all_serve("shop.example.com"))?;
-    refused(&cluster, follower, &create("blocked"), "the CA refuses blocked.example.com")?;
+    refused(&cluster, follower, &create("blocked"), "the CA rejected blocked.example.com")?;
     skep(&cluster, follower, "service rm blocked")?;
-    refused(&cluster, follower, &create("elsewhere"), "elsewhere.example.com does not lead to this cluster")?;
+    refused(&cluster, follower, &create("elsewhere"), "elsewhere.example.com does not point to this cluster")?;
     // One with each challenge.
     ensure!(ca.count(ORDERED)? == 4, "{} orders", ca.count(ORDERED)?);
     let next_order = || skep(&cluster, follower, "route ls --format {{.URL}}={{.NextOrder}}");
@@ -123,24 +123,24 @@ fn names_get_certificates_through_a_change_of_leader_and_a_refusing_ca_is_left_a
     ensure!(ca.count(SIGNED)? == 3, "the renewal has not reached the CA");
 
     // This CA finds only TLS-ALPN-01, and its certificates are due after ten seconds.
-    Pebble::start(&visitor, &programs, 14001, 81, 15)?.wait_for(SIGNED, 4)?;
+    Pebble::start(&http_client, &programs, 14001, 81, 15)?.wait_for(SIGNED, 4)?;
     drop(ca);
     cluster.down()
 }
 
 /// Starts a DNS server in which all names but one lead to `node`.
-fn start_dns(visitor: &Visitor<'_>, programs: &Path, node: &str) -> Result<Background> {
-    let mut command = visitor.lab.exec(OUTSIDE, &programs.join("pebble-challtestsrv").to_string_lossy())?;
+fn start_dns(http_client: &HttpClient<'_>, programs: &Path, node: &str) -> Result<Background> {
+    let mut command = http_client.lab.exec(OUTSIDE, &programs.join("pebble-challtestsrv").to_string_lossy())?;
     command.args([
         "-http01=",
         "-https01=",
         "-tlsalpn01=",
         "-defaultIPv6=",
         "-defaultIPv4",
-        &visitor.lab.address(node)?,
+        &http_client.lab.address(node)?,
     ]);
     let server = Background(command.stdout(Stdio::null()).spawn()?);
     let record = r#"-d {"host":"elsewhere.example.com","addresses":["127.0.0.1"]} http://dns:8055/add-a"#;
-    eventually("the DNS server answers", || visitor.expect(OUTSIDE, record, 200, ""))?;
+    eventually("the DNS server answers", || http_client.expect(OUTSIDE, record, 200, ""))?;
     Ok(server)
 }

@@ -1,4 +1,4 @@
-//! The floating address under failures of routers, daemons, networks and machines.
+//! The floating IP under failures of routers, daemons, networks and machines.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +22,7 @@ fn holders(lab: &Lab) -> Vec<String> {
     lab.nodes().into_iter().filter(|node| has_address(lab, node)).collect()
 }
 
-/// Waits until a visitor reaches a router at the address, on another node than `former`. Returns that node.
+/// Waits until a client reaches a router at the address, on another node than `former`. Returns that node.
 fn next_holder(lab: &Lab, former: &str, cause: &str) -> Result<String> {
     let started = Instant::now();
     let holder = eventually(&format!("another holder after {cause}"), || {
@@ -74,7 +74,7 @@ fn cause_failures(cluster: &Cluster) -> Result<()> {
 fn the_address_moves_to_a_working_router_and_is_never_on_two_nodes() -> Result<()> {
     let cluster = Cluster::up("floating", 3, 3)?;
     skep(&cluster, "n1", "service create --detach --name web --label skep.http=shop.test whoami")?;
-    skep(&cluster, "n1", &format!("route settings --floating-address {ADDRESS}"))?;
+    skep(&cluster, "n1", &format!("route settings --floating-ip {ADDRESS}"))?;
     let (lab, is_done) = (&cluster.lab, AtomicBool::new(false));
     std::thread::scope(|scope| {
         let observer = scope.spawn(|| {
@@ -97,7 +97,7 @@ fn the_address_moves_to_a_working_router_and_is_never_on_two_nodes() -> Result<(
 fn an_address_that_cannot_be_taken_is_reported_and_a_hook_moves_a_routed_one() -> Result<()> {
     let cluster = Cluster::up("floathook", 1, 1)?;
     let lab = &cluster.lab;
-    let set = |address: &str| format!("route settings --floating-address={address}");
+    let set = |address: &str| format!("route settings --floating-ip={address}");
     let status_says = |text: &str| {
         eventually(text, || {
             let said = lab.skep("n1", &["status"])?;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Result, anyhow, ensure};
 use skep_tests::{Cluster, client};
 
-use super::{Visitor, refused, skep};
+use super::{HttpClient, refused, skep};
 
 const STACK: &str = r#"
 services:
@@ -36,7 +36,7 @@ configs:
         import site console STATUS
       }
 "#;
-/// Caddy needs no library, but it is started by this program.
+/// Caddy needs no library, but it is started by this loader.
 const LOADER: &str =
     if cfg!(target_arch = "x86_64") { "/lib64/ld-linux-x86-64.so.2" } else { "/lib/ld-linux-aarch64.so.1" };
 const NAMES: &str = r#"skep.http: s3.test, skep.http.port: "9000", skep.http.9001: console.test"#;
@@ -48,12 +48,12 @@ fn each_port_of_a_task_is_probed_and_tried_out_also_when_a_release_turns_on_tls(
     let program = caddy.join("bin/caddy").canonicalize()?;
     let cluster = Cluster::up("two-ports", 1, 1)?;
     cluster.load_shell("n1")?;
-    let visitor = Visitor::new(&cluster)?;
+    let http_client = HttpClient::new(&cluster)?;
     let deploy = |labels: &str, scheme: &str, port: &str, status: &str| {
         let stack =
             STACK.replace("LOADER", LOADER).replace("SCHEME", scheme).replace("PORT", port).replace("STATUS", status);
         let stack = stack.replace("LABELS", labels).replace("PROGRAM", &program.to_string_lossy());
-        visitor.write("compose.yml", &stack).map(|file| format!("stack deploy --yes --timeout 25s -c {file} shop"))
+        http_client.write("compose.yml", &stack).map(|file| format!("stack deploy --yes --timeout 25s -c {file} shop"))
     };
     let of_traefik = deploy(r#"traefik.http.routers.a.rule: "Host(`s3.test`)""#, "http", "9001", "200")?;
     let plan = || skep(&cluster, "n1", &of_traefik.replace("--yes", "--plan"));
@@ -62,35 +62,35 @@ fn each_port_of_a_task_is_probed_and_tried_out_also_when_a_release_turns_on_tls(
     ensure!(!plan()?.contains("Traefik"), "{}", plan()?);
 
     skep(&cluster, "n1", &deploy(NAMES, "http", "9001", "200")?)?;
-    visitor.trust(&skep(&cluster, "n1", "route ca")?)?;
-    visitor.expect("n1", "https://s3.test", 200, "objects http")?;
-    visitor.expect("n1", "https://console.test", 200, "console http")?;
+    http_client.trust(&skep(&cluster, "n1", "route ca")?)?;
+    http_client.expect("n1", "https://s3.test", 200, "objects http")?;
+    http_client.expect("n1", "https://console.test", 200, "console http")?;
 
     let with_tls = format!(r#"{NAMES}, skep.http.task-tls: "true""#);
-    visitor.under_load("console.test", 0, || {
-        refused(&cluster, "n1", &deploy(&with_tls, "http", "9001", "200")?, "does not answer a request over TLS")?;
+    http_client.under_load("console.test", 0, || {
+        refused(&cluster, "n1", &deploy(&with_tls, "http", "9001", "200")?, "but a request over TLS")?;
         skep(&cluster, "n1", &deploy(&with_tls, "https", "9001", "200")?)?;
         refused(&cluster, "n1", &deploy(&with_tls, "https", "9002", "200")?, "ports 9000, 9001 of its routes")
     })?;
-    visitor.expect("n1", "https://s3.test", 200, "objects https")?;
+    http_client.expect("n1", "https://s3.test", 200, "objects https")?;
     // curl sends the quotes as they are.
-    visitor.expect("n1", r#"--http2 -g https://console.test/?q=up{job="a"}"#, 200, "console https")?;
+    http_client.expect("n1", r#"--http2 -g https://console.test/?q=up{job="a"}"#, 200, "console https")?;
 
-    refused(&cluster, "n1", &deploy(&with_tls, "https", "9001", "500")?, "9001 of its routes with status 500")?;
+    refused(&cluster, "n1", &deploy(&with_tls, "https", "9001", "500")?, "9001 of its routes returns 500")?;
 
-    // With a chosen path, only visitors show that the second port is broken.
+    // With a chosen path, only clients show that the second port is broken.
     let chosen = format!("{with_tls}, skep.http.ready: /health");
     let (is_done, broken) = (AtomicBool::new(false), deploy(&chosen, "https", "9001", "500")?);
     std::thread::scope(|scope| {
         let visits = scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
-                visitor.expect("n1", "https://console.test", 200, "console https")?;
+                http_client.expect("n1", "https://console.test", 200, "console https")?;
             }
             Ok(())
         });
         let result = refused(&cluster, "n1", &broken, "500");
         is_done.store(true, Ordering::Relaxed);
-        result.and(visits.join().map_err(|_| anyhow!("the visitor has panicked"))?)
+        result.and(visits.join().map_err(|_| anyhow!("the client has panicked"))?)
     })?;
     cluster.down()
 }

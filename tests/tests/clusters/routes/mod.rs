@@ -18,16 +18,16 @@ use skep_tests::Cluster;
 const BATCH: usize = 200;
 
 /// A client outside of the cluster, with the files of its test.
-pub(crate) struct Visitor<'a> {
+pub(crate) struct HttpClient<'a> {
     lab: &'a Lab,
     files: tempfile::TempDir,
 }
 
-impl<'a> Visitor<'a> {
+impl<'a> HttpClient<'a> {
     pub(crate) fn new(cluster: &'a Cluster) -> Result<Self> {
-        let visitor = Self { lab: &cluster.lab, files: tempfile::tempdir()? };
-        visitor.write("roots.pem", "")?;
-        Ok(visitor)
+        let http_client = Self { lab: &cluster.lab, files: tempfile::tempdir()? };
+        http_client.write("roots.pem", "")?;
+        Ok(http_client)
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_tests::{Cluster, eventually};
 
-use super::{Visitor, refused, skep};
+use super::{HttpClient, refused, skep};
 
 /// The user `ann` with the password `secret`.
 const USERS: &str = "ann:$2b$04$HMi7D2iiatVnIx6eJSFycuH2R2bl5r6AoUb31RWfWGowR53S4wLTe\n";
@@ -40,44 +40,44 @@ secrets: {users: {file: users}, tls: {file: tls.pem}}
 #[test]
 fn a_stack_answers_at_its_names_on_all_nodes() -> Result<()> {
     let cluster = Cluster::up("routes", 2, 1)?;
-    let visitor = Visitor::new(&cluster)?;
-    visitor.self_sign("own", "DNS:*.example.com", "rsa:2048")?;
-    visitor.write("tls.pem", &(visitor.read("own.crt")? + &visitor.read("own.key")?))?;
-    visitor.write("users", USERS)?;
+    let http_client = HttpClient::new(&cluster)?;
+    http_client.self_sign("own", "DNS:*.example.com", "rsa:2048")?;
+    http_client.write("tls.pem", &(http_client.read("own.crt")? + &http_client.read("own.key")?))?;
+    http_client.write("users", USERS)?;
     let deploy = |front: &str, node: &str| {
-        let file = visitor.write("compose.yml", &STACK.replace("FRONT", front).replace("NODE", node))?;
+        let file = http_client.write("compose.yml", &STACK.replace("FRONT", front).replace("NODE", node))?;
         skep(&cluster, "n1", &format!("stack deploy --prune --yes -c {file} shop"))
     };
     let said = deploy("web", "n2")?;
     ensure!(said.lines().last() == Some("https://shop.test/api"), "{said}");
-    visitor.trust(&skep(&cluster, "n1", "route ca")?)?;
-    responses(&visitor, &cluster.lab.address(OUTSIDE)?)?;
-    refusals(&cluster, &visitor)?;
-    other_containers_cannot_bypass_the_router(&cluster, &visitor)?;
+    http_client.trust(&skep(&cluster, "n1", "route ca")?)?;
+    responses(&http_client, &cluster.lab.address(OUTSIDE)?)?;
+    refusals(&cluster, &http_client)?;
+    other_containers_cannot_bypass_the_router(&cluster, &http_client)?;
 
     // The name passes to another service. With its new task on n2, a later deployment would wait a minute for the
     // killed daemon of that node.
-    visitor.under_load("shop.test", 0, || deploy("front", "n1").map(drop))?;
-    visitor.expect("n2", "https://shop.test", 200, "hostname: front")?;
+    http_client.under_load("shop.test", 0, || deploy("front", "n1").map(drop))?;
+    http_client.expect("n2", "https://shop.test", 200, "hostname: front")?;
     // The task would be killed during this request if it got its signal before the end.
     std::thread::scope(|scope| {
-        let slow = scope.spawn(|| visitor.expect("n2", "https://shop.test/slow?ms=9000", 200, "hostname: front"));
+        let slow = scope.spawn(|| http_client.expect("n2", "https://shop.test/slow?ms=9000", 200, "hostname: front"));
         skep(&cluster, "n1", "service update --force shop_front")?;
         slow.join().ok().context("the client has panicked")?
     })?;
 
-    a_router_without_its_daemon_is_reported(&cluster, &visitor)?;
-    the_page_has_a_name_and_tokens_as_logins(&cluster, &visitor)?;
+    a_router_without_its_daemon_is_reported(&cluster, &http_client)?;
+    the_dashboard_has_a_name_and_tokens_as_logins(&cluster, &http_client)?;
 
     let is_closed = |node| {
-        let said = visitor.curl(node, "https://shop.test")?;
+        let said = http_client.curl(node, "https://shop.test")?;
         ensure!(said.starts_with("curl: (7)"), "{said}");
         Ok(())
     };
     skep(&cluster, "n1", "node update --label-add skep.router=false n2")?;
     eventually("n2 has no router", || is_closed("n2"))?;
     skep(&cluster, "n1", "service scale --detach shop_front=0")?;
-    eventually("503", || visitor.expect("n1", "https://shop.test", 503, ""))?;
+    eventually("503", || http_client.expect("n1", "https://shop.test", 503, ""))?;
     skep(&cluster, "n1", "stack rm shop")?;
     eventually("no router without a name", || is_closed("n1"))?;
 
@@ -92,7 +92,7 @@ fn a_stack_answers_at_its_names_on_all_nodes() -> Result<()> {
 }
 
 /// No wait: the deployment has said that they work.
-fn responses(visitor: &Visitor<'_>, client: &str) -> Result<()> {
+fn responses(http_client: &HttpClient<'_>, client: &str) -> Result<()> {
     for (words, status, text) in [
         ("-H X-Forwarded-For:1.2.3.4 https://shop.test", 200, format!("x-forwarded-for: {client}\n").as_str()),
         ("http://shop.test/a?b", 308, "location: https://shop.test/a?b"),
@@ -104,12 +104,12 @@ fn responses(visitor: &Visitor<'_>, client: &str) -> Result<()> {
         ("-H X-Forwarded-For:203.0.113.1 http://office", 403, ""),
         ("-k https://other.test", 404, ""),
     ] {
-        ["n1", "n2"].iter().try_for_each(|node| visitor.expect(node, words, status, text))?;
+        ["n1", "n2"].iter().try_for_each(|node| http_client.expect(node, words, status, text))?;
     }
     Ok(())
 }
 
-fn refusals(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
+fn refusals(cluster: &Cluster, http_client: &HttpClient<'_>) -> Result<()> {
     for (flags, text) in [
         ("--label skep.http=SHOP.test/api/", "already leads to service shop_api"),
         ("--label skep.http=www.shop.test", "already leads to service shop_web"),
@@ -122,39 +122,39 @@ fn refusals(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
         refused(cluster, "n1", &format!("service create --detach --name x {flags} whoami"), text)?;
     }
     refused(cluster, "n1", "route settings --nodes labelled", "none would serve")?;
-    visitor.self_sign("other", "DNS:*.example.com", "ec -pkeyopt ec_paramgen_curve:P-256")?;
-    let mixed = visitor.write("mixed.pem", &(visitor.read("other.crt")? + &visitor.read("own.key")?))?;
+    http_client.self_sign("other", "DNS:*.example.com", "ec -pkeyopt ec_paramgen_curve:P-256")?;
+    let mixed = http_client.write("mixed.pem", &(http_client.read("other.crt")? + &http_client.read("own.key")?))?;
     refused(cluster, "n1", &format!("secret update shop_tls {mixed}"), "does not belong")?;
     refused(cluster, "n1", "secret rm shop_users", "in use")
 }
 
-fn a_router_without_its_daemon_is_reported(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
+fn a_router_without_its_daemon_is_reported(cluster: &Cluster, http_client: &HttpClient<'_>) -> Result<()> {
     let restrict = |subnet| format!("service update --label-add skep.allow-from={subnet} shop_api");
-    let file = visitor.read("compose.yml")?.replace("shop_users}", "shop_users, skep.allow-from: 203.0.113.0/24}");
-    let deploy = format!("stack deploy -c {} shop", visitor.write("compose.yml", &file)?);
+    let file = http_client.read("compose.yml")?.replace("shop_users}", "shop_users, skep.allow-from: 203.0.113.0/24}");
+    let deploy = format!("stack deploy -c {} shop", http_client.write("compose.yml", &file)?);
     let admit = |user: &str| {
-        let path = visitor.write(user, &[USERS, &USERS.replace("ann", user)].concat());
+        let path = http_client.write(user, &[USERS, &USERS.replace("ann", user)].concat());
         path.map(|path| format!("secret update shop_users {path}"))
     };
     // Before the managers have noticed it.
     cluster.lab.kill_daemon("n2")?;
     for line in [&restrict("198.51.100.0/24"), &deploy, &deploy, &admit("bob")?] {
-        refused(cluster, "n1", line, "keeps its former rules and tasks on node n2")?;
+        refused(cluster, "n1", line, "may have stale routes on node n2")?;
     }
-    visitor.expect("n1", "https://shop.test/api/", 403, "")?;
-    visitor.expect("n2", "https://shop.test/api/", 401, "")?;
+    http_client.expect("n1", "https://shop.test/api/", 403, "")?;
+    http_client.expect("n2", "https://shop.test/api/", 401, "")?;
     ensure!(skep(cluster, "n1", "route ls --format {{.State}}")?.contains("problem"));
     cluster.lab.restart_daemon("n2")?;
-    eventually("n2 has the rule", || visitor.expect("n2", "https://shop.test/api/", 403, ""))?;
+    eventually("n2 has the rule", || http_client.expect("n2", "https://shop.test/api/", 403, ""))?;
     eventually("the swarm is healthy", || skep(cluster, "n1", "status"))?;
     skep(cluster, "n1", &restrict("0.0.0.0/0"))?;
     skep(cluster, "n1", &admit("eve")?)?;
-    visitor.expect("n2", "-u eve:secret https://shop.test/api/", 200, "")?;
-    visitor.expect("n2", "https://shop.test/api/", 401, "")
+    http_client.expect("n2", "-u eve:secret https://shop.test/api/", 200, "")?;
+    http_client.expect("n2", "https://shop.test/api/", 401, "")
 }
 
-fn other_containers_cannot_bypass_the_router(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
-    let page = visitor.curl("n1", "https://shop.test")?;
+fn other_containers_cannot_bypass_the_router(cluster: &Cluster, http_client: &HttpClient<'_>) -> Result<()> {
+    let page = http_client.curl("n1", "https://shop.test")?;
     let caller = skep(cluster, "n1", "ps --quiet --filter name=shop_api")?;
     // Both are on the network of their stack, too.
     for (subnet, is_open) in [("10.0.1.", true), ("10.0.0.", false)] {
@@ -168,13 +168,13 @@ fn other_containers_cannot_bypass_the_router(cluster: &Cluster, visitor: &Visito
     Ok(())
 }
 
-fn the_page_has_a_name_and_tokens_as_logins(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
+fn the_dashboard_has_a_name_and_tokens_as_logins(cluster: &Cluster, http_client: &HttpClient<'_>) -> Result<()> {
     skep(cluster, "n1", "ui --publish first.test")?;
     skep(cluster, "n1", "ui --publish page.test")?;
-    visitor.expect("n2", "https://page.test", 303, "location: /login")?;
-    let token = skep(cluster, "n1", "token create visitor --role view")?;
-    let login = format!("-c {} -H Origin:https://page.test -d token={}", visitor.write("cookies", "")?, token.trim());
-    visitor.expect("n2", &format!("{login} https://page.test/login"), 303, "set-cookie")?;
-    visitor.expect("n2", &format!("-b {} https://page.test", visitor.path("cookies").display()), 200, "shop")?;
+    http_client.expect("n2", "https://page.test", 303, "location: /login")?;
+    let token = skep(cluster, "n1", "token create viewer --role view")?;
+    let login = format!("-c {} -H Origin:https://page.test -d token={}", http_client.write("cookies", "")?, token.trim());
+    http_client.expect("n2", &format!("{login} https://page.test/login"), 303, "set-cookie")?;
+    http_client.expect("n2", &format!("-b {} https://page.test", http_client.path("cookies").display()), 200, "shop")?;
     skep(cluster, "n1", "service rm skep-page").map(drop)
 }

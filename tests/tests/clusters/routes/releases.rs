@@ -1,10 +1,10 @@
-//! What visitors get while a bad release is deployed, and while the only task is replaced.
+//! What clients get while a bad release is deployed, and while the only task is replaced.
 
 use anyhow::{Result, ensure};
 use skep_tests::status::findings;
 use skep_tests::{Cluster, eventually};
 
-use super::{Visitor, refused, skep};
+use super::{HttpClient, refused, skep};
 
 const STACK: &str = r##"
 services:
@@ -22,25 +22,25 @@ const WITH_DATA: &str = "image: whoami, command: [--delay, 1s], volumes: [data:/
 fn no_request_fails_during_a_bad_release_and_failing_requests_are_a_condition() -> Result<()> {
     let cluster = Cluster::up("releases", 1, 1)?;
     cluster.load_shell("n1")?;
-    let visitor = Visitor::new(&cluster)?;
+    let http_client = HttpClient::new(&cluster)?;
     let deploy = |release: &str, label: &str| {
-        let file = visitor.write("compose.yml", &STACK.replace("RELEASE", release).replace("LABEL", label));
+        let file = http_client.write("compose.yml", &STACK.replace("RELEASE", release).replace("LABEL", label));
         file.map(|file| format!("stack deploy --yes -c {file} shop"))
     };
     skep(&cluster, "n1", &deploy(GOOD, "")?)?;
-    visitor.trust(&skep(&cluster, "n1", "route ca")?)?;
-    visitor.under_load("shop.test", 0, || {
-        refused(&cluster, "n1", &deploy(BAD, "")?, "status 500")?;
+    http_client.trust(&skep(&cluster, "n1", "route ca")?)?;
+    http_client.under_load("shop.test", 0, || {
+        refused(&cluster, "n1", &deploy(BAD, "")?, "500 on the new version")?;
         skep(&cluster, "n1", &deploy(WITH_DATA, "")?)?;
         skep(&cluster, "n1", "service update --force shop_web").map(drop)
     })?;
 
-    // Without the probe and without visitors, nothing shows that it is bad.
+    // Without the probe and without clients, nothing shows that it is bad.
     skep(&cluster, "n1", &deploy(BAD, "skep.http.ready: \"off\"")?)?;
     eventually("the conditions", || {
-        visitor.expect("n1", "https://shop.test", 500, "")?;
+        http_client.expect("n1", "https://shop.test", 500, "")?;
         let found = findings(&cluster.lab, "n1")?;
-        let has = |kind| found.iter().any(|it| it.kind == kind);
+        let has = |kind| found.iter().any(|finding| finding.kind == kind);
         ensure!(has("requests-fail") && has("revision-failed"), "{found:?}");
         Ok(())
     })?;

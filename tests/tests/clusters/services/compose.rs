@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use skep_tests::{Cluster, docker, eventually, program, shell_archive};
+use skep_tests::{Cluster, docker, eventually, artifact, shell_archive};
 
 const COMPOSE: &str = r#"
 services:
@@ -51,7 +51,7 @@ fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() ->
     write("app.conf", "first", 0o644)?;
     write("site/keys/key", "private", 0o600)?;
     let deploy = |succeeds: bool, parts: &[&str]| -> Result<()> {
-        let mut command = Command::new(program("skep")?);
+        let mut command = Command::new(artifact("skep")?);
         command.args(["stack", "deploy", "--timeout", "60s", "shop"]).current_dir(&directory);
         let output = command.env("SKEP_HOST", format!("unix://{}", cluster.lab.socket("n1").display())).output()?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -82,12 +82,12 @@ fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() ->
 
     // The task stays when only its port changes.
     write("compose.override.yaml", "services: { db: { ports: !override ['8080:81'] } }", 0o644)?;
-    deploy(false, &["was rolled back", "accepts no connections"])?;
+    deploy(false, &["was rolled back", "not accepting connections"])?;
     cluster.skep("n1", &["status", "shop"])?;
     cluster.skep("n1", &["service", "rm", "shop_later"])?;
     let status = cluster.lab.skep("n1", &["status", "shop"])?;
     ensure!(
-        !status.status.success() && String::from_utf8_lossy(&status.stdout).contains("lacks service shop_later"),
+        !status.status.success() && String::from_utf8_lossy(&status.stdout).contains("is incomplete: service shop_later"),
         "{status:?}"
     );
 

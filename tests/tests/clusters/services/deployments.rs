@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use skep_tests::{Cluster, Load, api, eventually, program};
+use skep_tests::{Cluster, Load, api, eventually, artifact};
 
 /// Good and broken images of the service `web` that are deployed by turns.
 const ROUNDS: usize = 10;
@@ -14,7 +14,7 @@ const ROUNDS: usize = 10;
 fn run(socket: &Path, args: &[&str]) -> Result<(i32, String)> {
     let node = format!("unix://{}", socket.display());
     let mut command = Command::new("timeout");
-    command.arg("60").arg(program("skep")?).args(args).env("SKEP_HOST", node);
+    command.arg("60").arg(artifact("skep")?).args(args).env("SKEP_HOST", node);
     let output = command.output()?;
     let status = output.status.code().with_context(|| format!("{} was killed", args.join(" ")))?;
     Ok((status, String::from_utf8_lossy(&output.stderr).into_owned()))
@@ -93,7 +93,7 @@ fn each_deployment_under_load_ends_with_its_own_result() -> Result<()> {
     // The managers complete this update, but it has failed.
     let tolerant = "service update --quiet --update-failure-action continue --update-monitor 30s --args=--broken web";
     let tolerated = run(&socket, &tolerant.split(' ').collect::<Vec<_>>())?;
-    ensure!(tolerated.0 == 1 && tolerated.1.contains("fails again and again"), "{tolerated:?}");
+    ensure!(tolerated.0 == 1 && tolerated.1.contains("is in a crash loop"), "{tolerated:?}");
     let history = api(&socket, "/services/web/history")?;
     let newest = history[0]["ChangedBy"].as_str().unwrap_or_default().to_owned();
     ensure!(newest.starts_with("root@"), "the author of a specification is missing: {newest:?}");

@@ -143,7 +143,7 @@ fn only_changes_are_deployed_and_faults_of_the_repository_remove_nothing() -> Re
     ensure!(shop.skep("stack services --format {{.Name}} shop")?.lines().eq(["shop_seed", "shop_web"]));
     for listed in [shop.skep("stack ls")?, shop.skep("stack history shop")?] {
         ensure!(
-            listed.contains("shop.git#main") && listed.contains(&commit[..12]) && listed.contains("ago"),
+            listed.contains("shop.git#main") && listed.contains(&format!("commit {commit:.7} was deployed")) && listed.contains("ago"),
             "{listed}"
         );
     }
@@ -210,7 +210,7 @@ fn the_newest_commit_runs_unless_it_has_failed_or_a_user_has_rolled_back() -> Re
     shop.require_page("built1 bound1 word3")?;
 
     shop.skep("stack rollback --to 1 shop")?;
-    shop.await_condition("not-following", "by hand")?;
+    shop.await_condition("not-following", "manual rollback")?;
     let commit = shop.push(&word("WORD=word4"))?;
     eventually("a poll", || (shop.details()?["Source"]["Commit"] == commit).then_some(()).context("none"))?;
     shop.require_page("built1 bound1 word1")?;

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use skep_tests::{Cluster, api, docker, program};
+use skep_tests::{Cluster, api, docker, artifact};
 
 #[test]
 fn a_task_that_was_never_healthy_never_runs_and_its_deployment_fails() -> Result<()> {
@@ -28,7 +28,7 @@ fn a_task_that_was_never_healthy_never_runs_and_its_deployment_fails() -> Result
         let file = directory.path().join(format!("{stack}.yaml"));
         std::fs::write(&file, json!({ "services": services }).to_string())?;
         let mut deploy = Command::new("timeout");
-        deploy.arg("120").arg(program("skep")?).args(["stack", "deploy", "--compose-file"]).arg(file).arg(stack);
+        deploy.arg("120").arg(artifact("skep")?).args(["stack", "deploy", "--compose-file"]).arg(file).arg(stack);
         deploy.env("SKEP_HOST", format!("unix://{}", socket.display()));
         let output = std::thread::scope(|scope| {
             let deployment = scope.spawn(|| deploy.output());

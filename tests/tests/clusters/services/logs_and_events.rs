@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, program};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, artifact};
 
 /// A running `skep` command whose output is written to a file.
 struct RunningCommand {
@@ -20,7 +20,7 @@ struct RunningCommand {
 impl RunningCommand {
     fn start(cluster: &Cluster, node: &str, args: &[&str]) -> Result<Self> {
         let file = tempfile::NamedTempFile::new()?;
-        let child = Command::new(program("skep")?)
+        let child = Command::new(artifact("skep")?)
             .args(args)
             .env("SKEP_HOST", format!("unix://{}", cluster.lab.socket(node).display()))
             .stdin(Stdio::null())

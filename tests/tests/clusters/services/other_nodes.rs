@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use skep_tests::{Cluster, DEADLINE, client, docker, eventually, program, request};
+use skep_tests::{Cluster, DEADLINE, client, docker, eventually, artifact, request};
 
 /// Commands of `docker` about a container of n3, and a part of their output.
 const COMMANDS: [(&str, &str); 14] = [
@@ -100,7 +100,7 @@ fn all_commands_fail(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> R
 
 /// Tests the commands that only `skep` has. `host`: the host name of `db.1`.
 fn use_skep(cluster: &Cluster, host: &str) -> Result<()> {
-    let mut forward = Background::start(cluster, &program("skep")?, "service port-forward db 0:80", Stdio::piped())?;
+    let mut forward = Background::start(cluster, &artifact("skep")?, "service port-forward db 0:80", Stdio::piped())?;
     let mut connection = TcpStream::connect(forward.first_line()?.split(' ').nth(1).context("no address")?)?;
     connection.set_read_timeout(Some(DEADLINE))?;
     connection.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
@@ -235,7 +235,7 @@ fn the_tasks_of_a_node_that_is_down_do_not_count_as_running() -> Result<()> {
         Ok(())
     })?;
     let status = String::from_utf8(cluster.lab.skep("n1", &["status"])?.stdout)?;
-    ensure!(status.contains("1 task runs") && status.contains("1 of 2 tasks run; node n2 is down"), "{status}");
+    ensure!(status.contains("1 running task") && status.contains("(1/2 running): node n2 is down"), "{status}");
     cluster.down()
 }
 

@@ -4,7 +4,7 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use skep_tests::{Cluster, api, docker, eventually, program};
+use skep_tests::{Cluster, api, docker, eventually, artifact};
 use tempfile::TempDir;
 
 /// A cluster, and the directory with the files of the stack `shop`.
@@ -19,7 +19,7 @@ impl Project {
     }
 
     fn command(&self, node: &str, words: &str) -> Result<Command> {
-        let mut command = Command::new(program("skep")?);
+        let mut command = Command::new(artifact("skep")?);
         command.arg("stack").args(words.split(' ')).arg("shop").current_dir(&self.directory).stdin(Stdio::null());
         command.env("SKEP_HOST", format!("unix://{}", self.cluster.lab.socket(node).display()));
         Ok(command)
@@ -122,10 +122,10 @@ fn a_deployment_completes_without_its_client_and_its_leader_and_a_failed_one_is_
     broken["services"]["added"] = web("3");
     project.write(&broken)?;
     project.expect(node, "deploy --timeout 60s", 2, "usage: whoami")?;
-    project.expect(node, "wait", 2, "job shop_migrate has run, and the rollback does not undo its work")?;
-    project.expect(node, "history", 0, "rolled back: service shop_web has failed: task shop_web.1 on n")?;
+    project.expect(node, "wait", 2, "job shop_migrate already ran, and the rollback does not undo its work")?;
+    project.expect(node, "history", 0, "rolled back: service shop_web failed: task shop_web.1 on n")?;
     project.write(&application(&project, "2")?)?;
-    project.expect(node, "diff --prune", 0, "= 5 objects stay as they are")?;
+    project.expect(node, "diff --prune", 0, "= 5 objects unchanged")?;
     ensure!(!cluster.skep(node, &["service", "ls"])?.contains("shop_added"), "the rollback has left a service");
 
     project.expect(node, "rollback --timeout 60s", 0, "- service shop_migrate")?;

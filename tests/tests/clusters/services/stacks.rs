@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
 use serde_json::Value;
 use skep_lab::Lab;
-use skep_tests::{Cluster, api, eventually, program, shell_archive};
+use skep_tests::{Cluster, api, eventually, artifact, shell_archive};
 
 /// Stacks that are deployed at the same time. Most of the time they only wait.
 const PARALLEL: usize = 20;
@@ -17,7 +17,7 @@ const PARALLEL: usize = 20;
 fn stack(lab: &Lab, theme: &str, args: &[&str]) -> Result<String> {
     let node = format!("unix://{}", lab.socket("n1").display());
     let mut command = Command::new("timeout");
-    command.args(["120", &program("skep")?.to_string_lossy(), "stack"]).args(args).current_dir(files());
+    command.args(["120", &artifact("skep")?.to_string_lossy(), "stack"]).args(args).current_dir(files());
     let output = command.env("SKEP_HOST", node).env("IMAGE", "busybox").env("THEME", theme).output()?;
     if !output.status.success() {
         bail!("stack {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr));

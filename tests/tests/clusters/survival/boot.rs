@@ -7,13 +7,13 @@ use anyhow::{Result, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually};
 
-use crate::routes::{Visitor, skep};
+use crate::routes::{HttpClient, skep};
 
 const PASSWORD: &str = "a password of the shop";
 
-fn wait_for_https(visitor: &Visitor<'_>, node: &str) -> Result<()> {
+fn wait_for_https(http_client: &HttpClient<'_>, node: &str) -> Result<()> {
     eventually("an answer over HTTPS", || {
-        let said = visitor.curl(node, "https://shop.test/health")?;
+        let said = http_client.curl(node, "https://shop.test/health")?;
         ensure!(said == "ok\n", "{said}");
         Ok(())
     })
@@ -29,7 +29,7 @@ fn stored(cluster: &Cluster, node: &str) -> Result<String> {
 #[test]
 fn a_worker_starts_what_is_safe_without_managers() -> Result<()> {
     let cluster = Cluster::up("coldboot", 3, 1)?;
-    let (lab, visitor) = (&cluster.lab, Visitor::new(&cluster)?);
+    let (lab, http_client) = (&cluster.lab, HttpClient::new(&cluster)?);
     let settings = std::fs::read_to_string(lab.settings("n3")).unwrap_or_default();
     std::fs::write(lab.settings("n3"), format!("keep-secrets = true\n{settings}"))?;
     lab.restart_daemon("n3")?;
@@ -42,8 +42,8 @@ fn a_worker_starts_what_is_safe_without_managers() -> Result<()> {
     };
     let web = create("web", 3, "--mode global --publish 8080:80")?;
     create("shop", 1, "--constraint node.hostname==n3 --secret password --label skep.http=shop.test")?;
-    eventually("the CA", || visitor.trust(&skep(&cluster, "n1", "route ca")?))?;
-    wait_for_https(&visitor, "n3")?;
+    eventually("the CA", || http_client.trust(&skep(&cluster, "n1", "route ca")?))?;
+    wait_for_https(&http_client, "n3")?;
     create("mail", 1, "--constraint node.hostname==n2 --secret password")?;
     create("db", 2, "--mode global --constraint node.role==worker --mount source=rows,target=/last-service")?;
     for (node, keeps) in [("n2", false), ("n3", true)] {
@@ -57,7 +57,7 @@ fn a_worker_starts_what_is_safe_without_managers() -> Result<()> {
 
     lab.nodes().iter().try_for_each(|node| lab.kill(node))?;
     ["n2", "n3"].iter().try_for_each(|node| lab.restart(node))?;
-    wait_for_https(&visitor, "n3")?;
+    wait_for_https(&http_client, "n3")?;
     let address = cluster.published_address("n2")?;
     eventually("only answers, from the tasks of both workers", || {
         let answers = (0..9).map(|_| Ok(lab.ask(OUTSIDE, address, REQUEST_TIMEOUT)?.hostname));
@@ -68,10 +68,10 @@ fn a_worker_starts_what_is_safe_without_managers() -> Result<()> {
     let warnings = || skep(&cluster, "n2", "info --format {{.Warnings}}");
     let (said, running) = (warnings()?, skep(&cluster, "n2", "ps --format {{.Names}}")?);
     ensure!(running.starts_with("web.") && running.lines().count() == 1, "{running}");
-    ensure!(["the data of rows", "its secrets", "the router waits"].iter().all(|it| said.contains(it)), "{said}");
+    ensure!(["the data of rows", "its secrets", "the router waits"].iter().all(|text| said.contains(text)), "{said}");
 
     lab.restart("n1")?;
-    wait_for_https(&visitor, "n2")?;
+    wait_for_https(&http_client, "n2")?;
     eventually("all tasks", || {
         let running = skep(&cluster, "n2", "ps --format {{.Names}}")?;
         ensure!(running.lines().count() == 3 && !warnings()?.contains("waits"), "{running}");
@@ -89,16 +89,16 @@ fn a_worker_starts_what_is_safe_without_managers() -> Result<()> {
 #[test]
 fn a_boot_of_all_nodes_waits_for_no_restart_delay() -> Result<()> {
     let cluster = Cluster::up("allboot", 3, 3)?;
-    let (lab, visitor) = (&cluster.lab, Visitor::new(&cluster)?);
+    let (lab, http_client) = (&cluster.lab, HttpClient::new(&cluster)?);
     let options = "--restart-delay 1h --mount source=rows,target=/data --label skep.http=shop.test";
     skep(&cluster, "n1", &format!("service create --name shop {options} whoami"))?;
-    eventually("the CA", || visitor.trust(&skep(&cluster, "n1", "route ca")?))?;
-    wait_for_https(&visitor, "n1")?;
+    eventually("the CA", || http_client.trust(&skep(&cluster, "n1", "route ca")?))?;
+    wait_for_https(&http_client, "n1")?;
     lab.nodes().iter().try_for_each(|node| lab.kill(node))?;
     let started = Instant::now();
     lab.nodes().iter().try_for_each(|node| lab.restart(node))?;
     let booted = started.elapsed();
-    wait_for_https(&visitor, "n1")?;
+    wait_for_https(&http_client, "n1")?;
     println!("all daemons run after {booted:?}, and HTTPS answers after {:?}", started.elapsed());
     cluster.down()
 }

@@ -1,4 +1,4 @@
-//! Daemons that get little processor time, as on a busy machine.
+//! Daemons that get little CPU time, as on a busy machine.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

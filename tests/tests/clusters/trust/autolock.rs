@@ -5,11 +5,11 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::layout::OUTSIDE;
-use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, program};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, artifact};
 
 /// Unlocks a node with a key.
 fn unlock(cluster: &Cluster, node: &str, key: &str) -> Result<()> {
-    let mut client = Command::new(program("skep")?)
+    let mut client = Command::new(artifact("skep")?)
         .args(["swarm", "unlock"])
         .env("SKEP_HOST", format!("unix://{}", cluster.lab.socket(node).display()))
         .stdin(Stdio::piped())

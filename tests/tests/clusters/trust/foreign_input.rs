@@ -5,14 +5,14 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use skep_tests::{Cluster, eventually, program};
+use skep_tests::{Cluster, eventually, artifact};
 
 /// Runs a shell script in a directory, in which each process has 100 MB of memory. Returns its errors if it fails.
 fn with_little_memory(directory: &Path, host: &Path, script: &str) -> Result<()> {
     let output = Command::new("sh")
         .args(["-ec", &format!("ulimit -d 100000; {script}")])
         .current_dir(directory)
-        .env("SKEP", program("skep")?)
+        .env("SKEP", artifact("skep")?)
         .env("SKEP_HOST", format!("unix://{}", host.display()))
         .output()?;
     ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));

@@ -6,13 +6,13 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use skep_lab::layout::OUTSIDE;
-use skep_tests::{Cluster, client, eventually, program};
+use skep_tests::{Cluster, client, eventually, artifact};
 
 /// A Perl program that leaves a process on the port of managers.
 const LISTEN: &str =
     "$port = IO::Socket::INET->new(LocalPort => 2377, Listen => 1, ReuseAddr => 1) or die; fork or sleep";
 
-/// A release of the tested program, and the keys for ssh.
+/// A release of the tested binary, and the keys for ssh.
 struct Release {
     directory: tempfile::TempDir,
 }
@@ -23,7 +23,7 @@ impl Release {
         let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut make = Command::new(checkout.join("deploy/release/release.sh"));
         make.envs([("PROFILE", "dev"), ("ARCHS", std::env::consts::ARCH), ("FORMATS", "archive deb"), ("PARTS", "no")]);
-        succeeds(make.env("PROGRAM", program("skep")?).env("DIST", release.path("dist")))?;
+        succeeds(make.env("BINARY", artifact("skep")?).env("DIST", release.path("dist")))?;
         for key in ["host", "user"] {
             let mut generate = Command::new("ssh-keygen");
             succeeds(generate.args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(release.path(key)))?;
@@ -88,7 +88,7 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
         Ok(add)
     };
     let small = release.path(&format!("dist.work/skep-{}", std::env::consts::ARCH)).display().to_string();
-    let said = succeeds(&mut add(&["--program", &small, &machine])?)?;
+    let said = succeeds(&mut add(&["--binary", &small, &machine])?)?;
     ensure!(said.contains("outside (worker, Skep ") && said.contains("is ready"), "{said}");
     let said = succeeds(&mut add(&[&machine])?)?;
     ensure!(said.contains("is a node already, nothing was changed") && !said.contains("copying"), "{said}");
@@ -96,8 +96,8 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
     ensure!(!refused.status.success() && said.contains("port 9: Connection refused"), "{said}");
 
-    // The script replaces the program while a container runs.
-    shell(&format!("skep load --input {}", program("whoami.tar")?.display()))?;
+    // The script replaces the binary while a container runs.
+    shell(&format!("skep load --input {}", artifact("whoami.tar")?.display()))?;
     shell("skep run --detach --name web whoami")?;
     let pid = shell("skep inspect --format '{{.State.Pid}}' web")?;
     let dist = release.path("dist").display().to_string();
@@ -113,7 +113,7 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
         Ok(())
     })?;
 
-    // Uninstalling removes everything, including running containers and the program that `skep upgrade` keeps.
+    // Uninstalling removes everything, including running containers and the binary that `skep upgrade` keeps.
     shell("touch /usr/local/bin/skep.previous")?;
     shell(&format!("{install} --purge --yes"))?;
     nothing_is_left(&shell)?;
@@ -168,7 +168,7 @@ fn a_laptop_makes_a_swarm_of_an_empty_server(
     std::fs::create_dir(&bin)?;
     std::fs::write(bin.join("ssh"), ssh)?;
     std::fs::set_permissions(bin.join("ssh"), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-    let (skep, settings) = (program("skep")?, release.path("docker"));
+    let (skep, settings) = (artifact("skep")?, release.path("docker"));
     let laptop = |words: &str| {
         let prepare = format!("unset SKEP_HOST DOCKER_HOST; PATH={}:$PATH", bin.display());
         let script = format!("{prepare}; DOCKER_CONFIG={} {} {words}", settings.display(), skep.display());

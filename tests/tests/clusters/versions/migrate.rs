@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::Stage;
 use skep_tests::peer::Peer;
-use skep_tests::{Cluster, eventually, program, shell_archive};
+use skep_tests::{Cluster, eventually, artifact, shell_archive};
 
 /// Runs `docker` with an engine.
 fn docker(socket: &Path, line: &str) -> Result<String> {
@@ -123,7 +123,7 @@ fn containers_that_outlive_an_engine_without_a_swarm_are_ended_and_created_again
     }
     let cluster = Cluster::staged("engine", 1, 1, Stage::Daemons)?;
     let mut peer = Peer::start_with(&cluster.lab, cluster.name(), &["--live-restore"])?;
-    docker(&peer.socket(), &format!("load --input {}", program("whoami.tar")?.display()))?;
+    docker(&peer.socket(), &format!("load --input {}", artifact("whoami.tar")?.display()))?;
     docker(&peer.socket(), "run --detach --name web --publish 8080:80 whoami")?;
     let pid = docker(&peer.socket(), "inspect --format {{.State.Pid}} web")?;
     let runs = || anyhow::Ok(cluster.lab.exec("n1", "kill")?.args(["-0", &pid]).output()?.status.success());

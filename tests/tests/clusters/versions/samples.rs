@@ -1,7 +1,7 @@
 //! Reads data of earlier versions. `tests/samples` contains data directories that earlier versions wrote: of managers
 //! (identity, Raft log and state, records of networks and volumes) and of workers (`-worker`: identity, records of
 //! containers, networks and volumes), and of a manager together with a worker that has the volume of a stack
-//! (`-stack`). The keys in them are only used here.
+//! (`-stack`). The keys in them are only used here. One sample is too old to be read (`-refused`).
 //!
 //! To add a sample before a format changes: `SKEP_WRITE_SAMPLE=NAME cargo nextest run -p skep-tests samples::`
 
@@ -11,12 +11,14 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use skep_lab::{Lab, Plan, Stage};
 use skep_tests::notes::Notes;
-use skep_tests::{Cluster, eventually, program};
+use skep_tests::{Cluster, eventually, artifact};
 
 /// In the names of workers' samples.
 const WORKER: &str = "-worker";
 /// In the names of samples with a stack.
 const STACK: &str = "-stack";
+/// In the name of the sample that is too old.
+const REFUSED: &str = "-refused";
 
 /// The certificates in samples must be valid for a long time.
 const EXPIRY: &str = "438000h0m0s";
@@ -122,6 +124,7 @@ fn data_of_earlier_versions_is_read() -> Result<()> {
     for sample in std::fs::read_dir(samples())? {
         let sample = sample?.path();
         let result = match sample.file_name().unwrap_or_default().to_string_lossy() {
+            name if name.contains(REFUSED) => refuse(&sample),
             name if name.contains(WORKER) => read_worker(&sample),
             name if name.contains(STACK) => read_stack(&sample),
             _ => self::read(&sample),
@@ -156,7 +159,7 @@ fn manager_and_worker() -> Result<Cluster> {
 
 fn write_stack(archive: &Path) -> Result<()> {
     let cluster = manager_and_worker()?;
-    Notes::of(&cluster).create(&program("skep")?, "n2")?;
+    Notes::of(&cluster).create(&artifact("skep")?, "n2")?;
     let both = tempfile::tempdir()?;
     for node in ["n1", "n2"] {
         cluster.lab.kill(node)?;
@@ -176,7 +179,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 
 fn write_worker(archive: &Path) -> Result<()> {
     let cluster = manager_and_worker()?;
-    let image = program("whoami.tar")?;
+    let image = artifact("whoami.tar")?;
     cluster.skep("n2", &["image", "load", "--input", &image.to_string_lossy()])?;
     for (create, show, expected) in LOCAL_OBJECTS {
         cluster.skep("n2", create)?;
@@ -200,7 +203,7 @@ fn start_daemons(mut cluster: Cluster) -> Result<Cluster> {
     let nodes = cluster.lab.nodes().len();
     let (name, stage) = (cluster.name().to_owned(), Stage::Daemons);
     let plan = Plan { name, nodes, managers: 1, stage, disk: None, virtual_machines: false };
-    cluster.lab = Lab::up(&plan, &program("skep")?, &mut |_| {})?;
+    cluster.lab = Lab::up(&plan, &artifact("skep")?, &mut |_| {})?;
     Ok(cluster)
 }
 
@@ -221,6 +224,19 @@ fn read(archive: &Path) -> Result<()> {
     // The state can be changed.
     cluster.skep("n1", &["service", "rm", "web"])?;
     cluster.down()
+}
+
+/// The daemon says what to do with data that is too old, and changes no file.
+fn refuse(archive: &Path) -> Result<()> {
+    let (original, data) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    tar(&["-xJf"], archive, original.path())?;
+    tar(&["-xJf"], archive, data.path())?;
+    let daemon = Command::new(artifact("skep")?).args(["daemon", "--data-dir"]).arg(data.path()).output()?;
+    let error = String::from_utf8_lossy(&daemon.stderr);
+    ensure!(!daemon.status.success() && error.contains(skep_proto::formats::OLDEST_COMMIT), "{error}");
+    let difference = Command::new("diff").arg("-r").args([original.path(), data.path()]).output()?;
+    ensure!(difference.status.success(), "{}", String::from_utf8_lossy(&difference.stdout));
+    Ok(())
 }
 
 fn read_worker(archive: &Path) -> Result<()> {

@@ -1,5 +1,5 @@
-//! `skep upgrade`: replaces the program of all nodes while clients send requests and tasks resolve names.
-//! `make test-upgrade` does the same with the program
+//! `skep upgrade`: replaces the binary of all nodes while clients send requests and tasks resolve names.
+//! `make test-upgrade` does the same with the binary
 //! of an earlier version.
 
 use std::collections::BTreeSet;
@@ -9,51 +9,51 @@ use std::process::Command;
 use anyhow::{Result, bail, ensure};
 use skep_lab::{Lab, Plan, Stage};
 use skep_tests::lookups::Lookups;
-use skep_tests::{Cluster, Load, eventually, program};
+use skep_tests::{Cluster, Load, eventually, artifact};
 
-use crate::routes::{self, Visitor};
+use crate::routes::{self, HttpClient};
 
 const NODES: usize = 3;
 
-/// The programs of a test.
-struct Programs {
+/// The binaries of a test.
+struct Binaries {
     directory: tempfile::TempDir,
 }
 
-impl Programs {
-    /// The tested program, one with other bytes at its end, and an incomplete one.
+impl Binaries {
+    /// The tested binary, one with other bytes at its end, and an incomplete one.
     fn new() -> Result<Self> {
-        let programs = Self { directory: tempfile::Builder::new().prefix("skep-upgrade").tempdir()? };
-        let old = programs.path("old");
+        let binaries = Self { directory: tempfile::Builder::new().prefix("skep-upgrade").tempdir()? };
+        let old = binaries.path("old");
         // Without debug information, which is most of the file. A machine without `strip` copies all of it.
-        let stripped = Command::new("strip").arg("-o").arg(&old).arg(program("skep")?).status();
+        let stripped = Command::new("strip").arg("-o").arg(&old).arg(artifact("skep")?).status();
         if !stripped.is_ok_and(|status| status.success()) {
-            std::fs::copy(program("skep")?, &old)?;
+            std::fs::copy(artifact("skep")?, &old)?;
         }
         let bytes = std::fs::read(&old)?;
-        std::fs::write(programs.path("new"), [&bytes, &b"new"[..]].concat())?;
-        std::fs::write(programs.path("incomplete"), &bytes[..bytes.len() / 2])?;
-        Ok(programs)
+        std::fs::write(binaries.path("new"), [&bytes, &b"new"[..]].concat())?;
+        std::fs::write(binaries.path("incomplete"), &bytes[..bytes.len() / 2])?;
+        Ok(binaries)
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
-    /// The path of a node's own program.
+    /// The path of a node's own binary.
     fn of_node(&self, node: &str) -> PathBuf {
         self.path(&format!("{node}/skep"))
     }
 }
 
-/// A cluster of managers, each with a program file of its own.
-fn cluster(programs: &Programs) -> Result<Cluster> {
+/// A cluster of managers, each with a binary file of its own.
+fn cluster(binaries: &Binaries) -> Result<Cluster> {
     let mut cluster = Cluster::staged("upgrade", NODES, NODES, Stage::Machines)?;
     for node in cluster.lab.nodes() {
-        let own = programs.of_node(&node);
-        std::fs::create_dir_all(programs.path(&node))?;
-        std::fs::hard_link(programs.path("old"), &own)?;
-        cluster.lab.set_program(&node, &own)?;
+        let own = binaries.of_node(&node);
+        std::fs::create_dir_all(binaries.path(&node))?;
+        std::fs::hard_link(binaries.path("old"), &own)?;
+        cluster.lab.set_binary(&node, &own)?;
     }
     let plan = Plan {
         name: cluster.name().to_owned(),
@@ -63,9 +63,9 @@ fn cluster(programs: &Programs) -> Result<Cluster> {
         disk: None,
         virtual_machines: false,
     };
-    cluster.lab = Lab::up(&plan, &program("skep")?, &mut |_| {})?;
+    cluster.lab = Lab::up(&plan, &artifact("skep")?, &mut |_| {})?;
     for node in cluster.lab.nodes() {
-        cluster.skep(&node, &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()])?;
+        cluster.skep(&node, &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
     }
     cluster.web(NODES)?;
     cluster.wait_until_reachable(NODES)?;
@@ -86,22 +86,22 @@ fn containers(lab: &Lab) -> BTreeSet<i32> {
 
 #[test]
 fn an_upgrade_loses_no_request_and_stops_at_a_node_that_does_not_come_back() -> Result<()> {
-    let programs = Programs::new()?;
-    let cluster = cluster(&programs)?;
+    let binaries = Binaries::new()?;
+    let cluster = cluster(&binaries)?;
     let lab = &cluster.lab;
     let (tasks, processes) = (cluster.wait_for_tasks("n1", "web", NODES)?, containers(lab));
     let addresses: Vec<_> = lab.nodes().iter().map(|node| cluster.published_address(node)).collect::<Result<_>>()?;
     let load = Load::start(lab, &addresses);
     let lookups = Lookups::of_service(lab, "web")?;
-    let new = programs.path("new");
+    let new = binaries.path("new");
 
     let leader = eventually("a leader", || cluster.leader("n1"))?;
     let first = lab.nodes().into_iter().find(|node| *node != leader).unwrap_or_default();
     let only = ["--node", first.as_str()];
 
-    stops(cluster.upgrade(&programs.path("incomplete"), &only), &[first.as_str(), "does not run on this node"])?;
-    let previous = programs.of_node(&first).with_extension("previous");
-    ensure!(!previous.exists(), "a program that does not run was installed");
+    stops(cluster.upgrade(&binaries.path("incomplete"), &only), &[first.as_str(), "does not run on this node"])?;
+    let previous = binaries.of_node(&first).with_extension("previous");
+    ensure!(!previous.exists(), "a binary that does not run was installed");
 
     // An unknown setting keeps the daemon from starting.
     let settings = lab.settings(&first);
@@ -110,16 +110,16 @@ fn an_upgrade_loses_no_request_and_stops_at_a_node_that_does_not_come_back() -> 
     let failed = cluster.upgrade(&new, &[&only[..], &["--timeout", "3s"]].concat());
     stops(failed, &[&format!("{first} did not come back"), "mv ", "skep.previous"])?;
     std::fs::write(&settings, valid)?;
-    std::fs::rename(previous, programs.of_node(&first))?;
+    std::fs::rename(previous, binaries.of_node(&first))?;
     lab.restart_daemon(&first)?;
 
     let said = cluster.upgrade(&new, &[])?;
     ensure!(said.matches(": back after").count() == NODES, "{said}");
     let plan = cluster.upgrade(&new, &["--plan"])?;
-    ensure!(plan.matches("has the program").count() == NODES, "{plan}");
+    ensure!(plan.matches("has the binary").count() == NODES, "{plan}");
 
-    // An upgrade to the `.previous` file restores the node's former program.
-    let said = cluster.upgrade(&programs.of_node(&first).with_extension("previous"), &only)?;
+    // An upgrade to the `.previous` file restores the node's former binary.
+    let said = cluster.upgrade(&binaries.of_node(&first).with_extension("previous"), &only)?;
     ensure!(said.matches(": back after").count() == 1, "{said}");
 
     lookups.more(20)?;
@@ -134,12 +134,12 @@ fn an_upgrade_loses_no_request_and_stops_at_a_node_that_does_not_come_back() -> 
 #[test]
 #[ignore = "takes minutes: `cargo nextest run -p skep-tests --run-ignored only no_https_request`"]
 fn no_https_request_fails_through_updates_a_drain_killed_daemons_and_an_upgrade() -> Result<()> {
-    let programs = Programs::new()?;
-    let cluster = cluster(&programs)?;
-    let (visitor, run) = (Visitor::new(&cluster)?, |line| routes::skep(&cluster, "n1", line));
+    let binaries = Binaries::new()?;
+    let cluster = cluster(&binaries)?;
+    let (http_client, run) = (HttpClient::new(&cluster)?, |line| routes::skep(&cluster, "n1", line));
     run("service create --name shop --replicas 3 --update-monitor 1s --label skep.http=shop.test whoami")?;
-    visitor.trust(&run("route ca")?)?;
-    visitor.under_load("shop.test", 100_000, || {
+    http_client.trust(&run("route ca")?)?;
+    http_client.under_load("shop.test", 100_000, || {
         run("service update --force shop")?;
         run("service update --force --update-order start-first shop")?;
         run("node drain --wait n3")?;
@@ -150,7 +150,7 @@ fn no_https_request_fails_through_updates_a_drain_killed_daemons_and_an_upgrade(
             cluster.lab.restart_daemon(node)?;
             eventually("the swarm is healthy", || run("status"))?;
         }
-        cluster.upgrade(&programs.path("new"), &[]).map(drop)
+        cluster.upgrade(&binaries.path("new"), &[]).map(drop)
     })?;
     cluster.down()
 }

@@ -15,7 +15,7 @@ use super::store::FileKind;
 use super::walk::Source;
 use super::{Repository, Snapshot, Summary, invalid, library_error, read_tree};
 
-/// Marks the snapshots of this program.
+/// Marks the snapshots that Skep made.
 const TAG: &str = "skep";
 
 impl Repository {
@@ -63,7 +63,7 @@ impl Repository {
         file.tags.add(TAG.to_owned());
         self.machine.id.iter().for_each(|id| file.tags.add(format!("{}{id}", super::snapshot::MACHINE_TAG)));
         self.volume_created.iter().for_each(|at| file.tags.add(format!("{}{at}", super::snapshot::CREATED_TAG)));
-        self.volume_stamp.iter().for_each(|stamp| file.tags.add(super::snapshot::stamp_tag(*stamp)));
+        self.data_version.iter().for_each(|data_version| file.tags.add(super::snapshot::data_version_tag(*data_version)));
         let mut options = BackupOptions::default();
         // The library would choose the parent by its time.
         options.parent_opts.force = read_all || parent.is_none();

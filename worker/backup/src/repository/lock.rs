@@ -23,7 +23,7 @@ use crate::machine::Machine;
 const STALE: Duration = Duration::from_secs(1800);
 /// Time after which a lock is renewed.
 const RENEW: Duration = Duration::from_secs(300);
-/// Maximum time that this program waits for others.
+/// Maximum time that Skep waits for other programs.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 /// Pauses between two attempts.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);

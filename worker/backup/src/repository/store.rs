@@ -109,7 +109,7 @@ impl Directory {
                 Ok(Ok(result)) => return Ok(result),
                 Ok(Err(error)) => error,
                 Err(RecvTimeoutError::Disconnected) => io::Error::other("its thread has ended"),
-                Err(_) if started.elapsed() > TIMEOUT => io::Error::other("the file system does not answer"),
+                Err(_) if started.elapsed() > TIMEOUT => io::Error::other("the file system is not responding"),
                 Err(_) if started.elapsed() > CANCELLED_TIMEOUT && self.stop.is_cancelled() => cancelled(),
                 Err(_) => continue,
             };

@@ -23,14 +23,14 @@ use crate::image::{CachedStep, Image};
 use crate::plan::{Origin, Plan};
 use crate::progress::{Event, Progress};
 use crate::step_error::StepError;
-use crate::{Error, Facilities, NamedContext, Options, fixed_time, variables};
+use crate::{Error, BuildBackend, NamedContext, Options, fixed_time, variables};
 use cache::Predecessor;
 use skep_tree::Root;
 
 /// Part of all cache keys. Must change when the same instruction creates other files than before.
 pub(crate) const VERSION: &str = "1";
 /// Number of parallel commands for each CPU. More than one, because many commands wait for the network.
-const COMMANDS_PER_PROCESSOR: usize = 2;
+const COMMANDS_PER_CPU: usize = 2;
 
 /// The most pulls, downloads and questions to the client at a time.
 const REQUESTS: usize = 4;
@@ -54,7 +54,7 @@ pub(crate) struct Context {
     pub(crate) plan: Plan,
     pub(crate) options: Options,
     pub(crate) workspace: Arc<Workspace>,
-    pub(crate) facilities: Arc<dyn Facilities>,
+    pub(crate) backend: Arc<dyn BuildBackend>,
     pub(crate) progress: Arc<dyn Progress>,
     /// The build context.
     directory: PathBuf,
@@ -99,7 +99,7 @@ pub(crate) enum Files {
     /// A directory of the workspace.
     Directory(PathBuf),
     /// The file system of a stage or an image.
-    Layers { workspace: Arc<Workspace>, facilities: Arc<dyn Facilities>, snapshot: Snapshot },
+    Layers { workspace: Arc<Workspace>, backend: Arc<dyn BuildBackend>, snapshot: Snapshot },
 }
 
 impl Files {
@@ -107,9 +107,9 @@ impl Files {
     pub(crate) fn open(&self) -> Result<Root, StepError> {
         match self {
             Self::Directory(path) => Root::open_path(path).map_err(StepError::from),
-            Self::Layers { workspace, facilities, snapshot } => {
+            Self::Layers { workspace, backend, snapshot } => {
                 let scratch = workspace.directory()?;
-                merge(workspace, &**facilities, snapshot, &scratch).map(Root::new)
+                merge(workspace, &**backend, snapshot, &scratch).map(Root::new)
             }
         }
     }
@@ -126,7 +126,7 @@ impl Files {
 /// Mounts a file system. `upper` gets the changes.
 pub(crate) fn merge(
     workspace: &Workspace,
-    facilities: &dyn Facilities,
+    backend: &dyn BuildBackend,
     files: &Snapshot,
     upper: &Path,
 ) -> Result<OwnedFd, StepError> {
@@ -134,7 +134,7 @@ pub(crate) fn merge(
     if layers.is_empty() {
         layers.push(workspace.directory()?);
     }
-    let merged = facilities.merge(&layers, upper, &workspace.directory()?);
+    let merged = backend.merge(&layers, upper, &workspace.directory()?);
     merged.map_err(StepError::Mount)
 }
 
@@ -161,25 +161,25 @@ pub async fn build(
     options: Options,
     directory: PathBuf,
     workspace: Arc<Workspace>,
-    facilities: Arc<dyn Facilities>,
+    backend: Arc<dyn BuildBackend>,
     progress: Arc<dyn Progress>,
     budget: Budget,
 ) -> Result<Built, Error> {
     let _cancellation = budget.cancel_on_drop();
     let guard = workspace.cancel_on_drop();
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let context = Arc::new(Context {
         plan,
         options,
         workspace,
-        facilities,
+        backend,
         progress,
         directory,
         stages: Mutex::default(),
         results: Mutex::default(),
         imported: OnceCell::new(),
         predecessor: OnceCell::new(),
-        commands: Semaphore::new(processors * COMMANDS_PER_PROCESSOR),
+        commands: Semaphore::new(cpus * COMMANDS_PER_CPU),
         requests: Semaphore::new(REQUESTS),
         budget,
     });
@@ -258,13 +258,13 @@ impl Context {
     pub(crate) async fn ask<F>(
         &self,
         name: &str,
-        request: impl FnOnce(Arc<dyn Facilities>, String) -> F,
+        request: impl FnOnce(Arc<dyn BuildBackend>, String) -> F,
     ) -> Result<F::Output, StepError>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
         let _turn = self.requests.acquire().await;
-        on_node(request(Arc::clone(&self.facilities), name.to_owned())).await
+        on_node(request(Arc::clone(&self.backend), name.to_owned())).await
     }
 
     /// The receiver has its own limit, and another thread frees its buffers.
@@ -337,8 +337,8 @@ impl Context {
                 self.image(name, &self.plan.stages[stage].platform).await?.1
             }
         };
-        let (workspace, facilities) = (Arc::clone(&self.workspace), Arc::clone(&self.facilities));
-        Ok(Files::Layers { workspace, facilities, snapshot })
+        let (workspace, backend) = (Arc::clone(&self.workspace), Arc::clone(&self.backend));
+        Ok(Files::Layers { workspace, backend, snapshot })
     }
 
     /// Finds an image in the swarm or on the node, or pulls it.

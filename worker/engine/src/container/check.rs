@@ -10,7 +10,7 @@ use skep_proto::NamespaceMode;
 use skep_proto::v1::{FineLimits, LocalContainer, LocalNetworkMode, MountType};
 use tokio::task::spawn_blocking;
 
-use crate::container::{Containers, files, processors, spec};
+use crate::container::{Containers, files, cpus, spec};
 use crate::error::{Error, Result};
 use crate::network::dns::NodeDns;
 
@@ -18,9 +18,9 @@ use crate::network::dns::NodeDns;
 pub(crate) fn container(record: &LocalContainer, image: &Image) -> Result<()> {
     spec::check_log(record.log_driver.as_ref())?;
     let limits = record.resources.and_then(|resources| resources.limits).unwrap_or_default();
-    processors::check_share(limits.nano_cpus)?;
+    cpus::check_share(limits.nano_cpus)?;
     if let Some(spec) = &record.spec {
-        processors::check_sets(spec.fine_limits.as_ref().unwrap_or(&FineLimits::default()))?;
+        cpus::check_sets(spec.fine_limits.as_ref().unwrap_or(&FineLimits::default()))?;
         let network = record.network_mode() == LocalNetworkMode::Host;
         let shared = NodeNamespaces { network, ipc: NamespaceMode::of(&spec.ipc_mode) == NamespaceMode::Host };
         let checked = spec.sysctls.keys().try_for_each(|name| shared.check_sysctl(name));

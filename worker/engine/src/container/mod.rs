@@ -13,7 +13,7 @@ mod log_driver;
 pub(crate) mod logs;
 pub(crate) mod networking;
 pub(crate) mod processes;
-pub(crate) mod processors;
+pub(crate) mod cpus;
 mod recover;
 pub(crate) mod runtime_spec;
 pub mod spec;
@@ -69,7 +69,6 @@ pub(crate) struct Inner {
     pub(crate) checks: health::Checks,
     pub(crate) execs: exec::Execs,
     pub(crate) records: Records<LocalContainer>,
-    pub(crate) run_dir: std::path::PathBuf,
     /// Ids of containers whose records are damaged, until [`Containers::recover`].
     pub(crate) lost: Mutex<Vec<String>>,
     /// The containers of users and of tasks, by id.
@@ -261,7 +260,7 @@ impl Containers {
             .spec
             .log
             .keep
-            .or_else(|| self.0.runtime.kept_logs().of_task(None, &record.spec.resources.service, task_id))
+            .or_else(|| self.0.runtime.kept_logs().of_task(&record.spec.resources.service, task_id))
     }
 
     /// Removes the container of a task from the runtime, and keeps its log.

@@ -40,17 +40,17 @@ pub struct Process {
     pub flags: i64,
     /// The kernel's priority: 20 for a niceness of 0.
     pub priority: i32,
-    /// The processor on which it ran last.
-    pub processor: i32,
+    /// The CPU on which it ran last.
+    pub last_cpu: i32,
     /// `R`, `S`, `D`, `Z`, `T`, …
     pub state: char,
     /// Device number of its terminal; 0: none.
     pub terminal: i32,
-    /// From -20 (most processor time) to 19.
+    /// From -20 (most CPU time) to 19.
     pub nice: i32,
     /// Number of its threads.
     pub threads: u32,
-    /// Processor time in user mode and in the kernel.
+    /// CPU time in user mode and in the kernel.
     pub cpu: Duration,
     /// Start time, relative to the boot of the machine.
     pub started: Duration,
@@ -119,7 +119,7 @@ fn parse(stat: &str, status: &str, command: &[u8]) -> Option<Process> {
         foreground: stat.tpgid,
         flags: stat.flags.into(),
         priority: i32::try_from(stat.priority).unwrap_or(0),
-        processor: stat.processor.unwrap_or(0),
+        last_cpu: stat.processor.unwrap_or(0),
         state: stat.state,
         terminal: stat.tty_nr,
         nice: i32::try_from(stat.nice).unwrap_or(0),
@@ -154,7 +154,7 @@ mod tests {
             foreground: 7,
             flags: 4_194_304,
             priority: 20,
-            processor: 0,
+            last_cpu: 0,
             state: 'S',
             terminal: 34816,
             nice: 5,

@@ -3,16 +3,16 @@
 use skep_lifecycle::Request;
 use skep_proto::v1::{FineLimits, LocalRestartPolicy, ResourceRequirements};
 
-use crate::container::{Containers, processors, spec};
+use crate::container::{Containers, cpus, spec};
 use crate::error::{Error, Result};
 use crate::events::Action;
 
 /// Changes of a container's limits. Fields that are zero or empty change nothing.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Update {
-    /// Memory, processors, processes.
+    /// Memory, CPUs, processes.
     pub resources: ResourceRequirements,
-    /// Shares of processors and disks, sets of processors, and the reservation of memory.
+    /// Shares of CPUs and disks, sets of CPUs, and the reservation of memory.
     pub fine_limits: FineLimits,
     /// `None`: the restart policy stays.
     pub restart: Option<LocalRestartPolicy>,
@@ -82,8 +82,8 @@ impl Containers {
                         same time";
             return Err(Error::Invalid(text.to_owned()));
         }
-        processors::check_share(resources.limits.unwrap_or_default().nano_cpus)?;
-        processors::check_sets(&fine)?;
+        cpus::check_share(resources.limits.unwrap_or_default().nano_cpus)?;
+        cpus::check_sets(&fine)?;
         if entry.phase().is_running() {
             let mut limits = spec::resources(&resources, &fine)?;
             if change.nano_cpus < 0 {

@@ -40,8 +40,8 @@ pub struct HttpEndpoint {
 impl HttpEndpoint {
     /// Adds what a task or an endpoint has besides its first port.
     pub fn new(address: SocketAddr, listeners: Option<&HttpListeners>) -> Self {
-        let other_ports = listeners.iter().flat_map(|it| &it.other_ports).filter_map(|port| (*port).try_into().ok());
-        Self { address, other_ports: other_ports.collect(), has_tls: listeners.is_some_and(|it| it.tls) }
+        let other_ports = listeners.iter().flat_map(|listeners| &listeners.other_ports).filter_map(|port| (*port).try_into().ok());
+        Self { address, other_ports: other_ports.collect(), has_tls: listeners.is_some_and(|listeners| listeners.tls) }
     }
 
     /// The address with each port.
@@ -62,8 +62,8 @@ pub(super) async fn ask(
 ) -> Vec<(Option<u16>, Option<Answer>)> {
     // A task of an earlier version may lack a port.
     let requests: Vec<_> =
-        probe.requests.iter().filter(|it| it.port.is_none_or(|port| task.other_ports.contains(&port))).collect();
-    let answers = join_all(requests.iter().map(|it| ask_port(agent, &namespace, &task, it, probe.tls, limit))).await;
+        probe.requests.iter().filter(|request| request.port.is_none_or(|port| task.other_ports.contains(&port))).collect();
+    let answers = join_all(requests.iter().map(|request| ask_port(agent, &namespace, &task, request, probe.tls, limit))).await;
     requests.iter().map(|request| request.port).zip(answers).collect()
 }
 
@@ -72,7 +72,7 @@ async fn ask_port(
     namespace: &Path,
     task: &HttpEndpoint,
     ProbeRequest { port, host, path }: &ProbeRequest,
-    visitors_use_tls: bool,
+    clients_use_tls: bool,
     limit: Duration,
 ) -> Option<Answer> {
     let address = SocketAddr::new(task.address.ip(), port.unwrap_or(task.address.port()));
@@ -86,7 +86,7 @@ async fn ask_port(
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: skep-probe\r\nAccept: */*\r\nX-Forwarded-Proto: {}\r\n\
          Connection: close\r\n\r\n",
-        if visitors_use_tls { "https" } else { "http" }
+        if clients_use_tls { "https" } else { "http" }
     );
     let send = async |stream: TcpStream, is_http2: bool| {
         let request = if is_http2 { HTTP2_PREFACE } else { request.as_bytes() };

@@ -1,7 +1,7 @@
 //! Writes image archives that all common tools can load: an OCI layout that also contains the `manifest.json` of
 //! `docker save`. The output is reproducible.
 //!
-//! Used by `Store::save`, and by [`single_binary`], which creates an image of one static program without a builder.
+//! Used by `Store::save`, and by [`single_binary`], which creates an image of one static binary without a builder.
 
 pub(crate) mod import;
 pub(crate) mod save;
@@ -21,27 +21,27 @@ use crate::manifest::{
 };
 use crate::reference::Reference;
 
-/// An image of one static program.
+/// An image of one static binary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SingleBinary {
     /// Name of the image.
     pub reference: Reference,
-    /// Name of the program in the root directory; the image's entry point.
-    pub program: String,
+    /// Name of the binary in the root directory; the image's entry point.
+    pub binary: String,
     /// `port/protocol`.
     pub exposed_ports: Vec<String>,
     /// `NAME=value`.
     pub env: Vec<String>,
 }
 
-/// Writes an archive of the image `spec` with the program `executable` to `out`. Returns the image's id.
+/// Writes an archive of the image `spec` with the binary `executable` to `out`. Returns the image's id.
 ///
 /// The output depends on the arguments only: all times are the Unix epoch.
 pub fn single_binary(spec: &SingleBinary, executable: &[u8], out: impl Write) -> Result<String> {
-    if spec.program.is_empty() || spec.program.contains(['/', '\0']) || spec.program.starts_with('.') {
-        return Err(Error::Invalid(format!("{:?} is not a valid name for a program", spec.program)));
+    if spec.binary.is_empty() || spec.binary.contains(['/', '\0']) || spec.binary.starts_with('.') {
+        return Err(Error::Invalid(format!("{:?} is not a valid name for a binary", spec.binary)));
     }
-    let layer = program_layer(&spec.program, executable).map_err(written)?;
+    let layer = binary_layer(&spec.binary, executable).map_err(written)?;
     let diff_id = Digest::of(&layer);
     let epoch = Some(jiff::Timestamp::UNIX_EPOCH);
     let config = ConfigFile {
@@ -49,7 +49,7 @@ pub fn single_binary(spec: &SingleBinary, executable: &[u8], out: impl Write) ->
         architecture: host_architecture().to_owned(),
         os: "linux".to_owned(),
         config: ImageConfig {
-            entrypoint: Some(vec![format!("/{}", spec.program)]),
+            entrypoint: Some(vec![format!("/{}", spec.binary)]),
             exposed_ports: spec.exposed_ports.iter().cloned().collect(),
             env: spec.env.clone(),
             working_dir: "/".to_owned(),
@@ -58,7 +58,7 @@ pub fn single_binary(spec: &SingleBinary, executable: &[u8], out: impl Write) ->
         rootfs: RootFs { diff_ids: vec![diff_id.clone()], ..RootFs::default() },
         history: vec![History {
             created: epoch,
-            created_by: format!("COPY {0} /{0}", spec.program),
+            created_by: format!("COPY {0} /{0}", spec.binary),
             ..History::default()
         }],
         ..ConfigFile::default()
@@ -78,12 +78,12 @@ pub fn single_binary(spec: &SingleBinary, executable: &[u8], out: impl Write) ->
     Ok(config_descriptor.digest.to_string())
 }
 
-/// The root directory and the program, readable and executable by everyone.
-fn program_layer(program: &str, executable: &[u8]) -> io::Result<Vec<u8>> {
+/// The root directory and the binary, readable and executable by everyone.
+fn binary_layer(binary: &str, executable: &[u8]) -> io::Result<Vec<u8>> {
     let mut layer = tar::Builder::new(Vec::new());
     layer.append_data(&mut header(EntryType::Directory, 0, 0o755), "./", io::empty())?;
     let mut file = header(EntryType::Regular, executable.len() as u64, 0o755);
-    layer.append_data(&mut file, program, executable)?;
+    layer.append_data(&mut file, binary, executable)?;
     layer.into_inner()
 }
 

@@ -1,4 +1,4 @@
-//! Creates an image of one static program: `skep-image-pack EXECUTABLE REFERENCE OUTPUT.tar [PORT/PROTOCOL…]`.
+//! Creates an image of one static binary: `skep-image-pack EXECUTABLE REFERENCE OUTPUT.tar [PORT/PROTOCOL…]`.
 //!
 //! The Makefile uses it for the demo image. `docker load` and Skep can load the output.
 #![forbid(unsafe_code)]
@@ -31,11 +31,11 @@ fn main() -> ExitCode {
 
 fn pack(args: &[String]) -> Result<String> {
     let [executable, reference, output, ports @ ..] = args else { bail!(USAGE) };
-    let program = Path::new(executable).file_name().and_then(|name| name.to_str()).context(USAGE)?;
+    let binary = Path::new(executable).file_name().and_then(|name| name.to_str()).context(USAGE)?;
     let content = fs::read(executable).with_context(|| format!("cannot read {executable}"))?;
     let spec = SingleBinary {
         reference: Reference::parse(reference)?,
-        program: program.to_owned(),
+        binary: binary.to_owned(),
         exposed_ports: if ports.is_empty() { vec!["80/tcp".to_owned()] } else { ports.to_vec() },
         env: Vec::new(),
     };

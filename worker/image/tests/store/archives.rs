@@ -137,16 +137,16 @@ fn a_root_file_system_is_imported_as_an_image() {
 }
 
 #[test]
-fn the_image_of_one_program_is_reproducible_and_loads() {
+fn the_image_of_one_binary_is_reproducible_and_loads() {
     let spec = SingleBinary {
         reference: Reference::parse("skep/whoami").unwrap(),
-        program: "whoami".to_owned(),
+        binary: "whoami".to_owned(),
         exposed_ports: vec!["80/tcp".to_owned()],
         env: vec![],
     };
     let (mut first, mut second) = (Vec::new(), Vec::new());
-    let id = single_binary(&spec, b"\x7fELF program", &mut first).unwrap();
-    single_binary(&spec, b"\x7fELF program", &mut second).unwrap();
+    let id = single_binary(&spec, b"\x7fELF binary", &mut first).unwrap();
+    single_binary(&spec, b"\x7fELF binary", &mut second).unwrap();
     assert_eq!(first, second);
     let place = TestStore::new();
     let loaded = place.load(&first).unwrap();
@@ -154,9 +154,9 @@ fn the_image_of_one_program_is_reproducible_and_loads() {
     let image = place.store.resolve("skep/whoami").unwrap();
     assert_eq!(image.config.entrypoint.as_deref(), Some(&["/whoami".to_owned()][..]));
     assert!(image.config.exposed_ports.contains("80/tcp"));
-    let program = place.store.layers(&id).unwrap()[0].join("whoami");
-    assert_eq!(fs::metadata(program).unwrap().mode() & 0o7777, 0o755);
-    let bad = SingleBinary { program: "../x".to_owned(), ..spec };
+    let binary = place.store.layers(&id).unwrap()[0].join("whoami");
+    assert_eq!(fs::metadata(binary).unwrap().mode() & 0o7777, 0o755);
+    let bad = SingleBinary { binary: "../x".to_owned(), ..spec };
     single_binary(&bad, b"", Vec::new()).unwrap_err();
 }
 

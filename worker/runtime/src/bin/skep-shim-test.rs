@@ -1,4 +1,4 @@
-//! Helper programs for this crate's tests and examples.
+//! Helper binaries for this crate's tests and examples.
 //!
 //! `shim` does the same as `skep shim`. `daemon` creates and starts a container and then waits, so that a test can kill
 //! it. `probe` runs in a container and prints which operations are allowed. `nest` creates a very deep directory tree.

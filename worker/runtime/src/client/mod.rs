@@ -39,9 +39,9 @@ pub use error::Error;
 use error::{Result, io_error};
 use shim_socket::{ask, connect};
 
-/// The longest that creating or starting a container may take. This and the next deadlines are for busy processors.
+/// The longest that creating or starting a container may take. This and the next deadlines are for busy CPUs.
 const START_TIMEOUT: Duration = Duration::from_secs(90);
-/// A suitable [`Config::answer_timeout`] for a node with busy processors.
+/// A suitable [`Config::answer_timeout`] for a node with busy CPUs.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Without an answer of its shim in this time, a container that is ending or has to stop counts as running.
 const STOP_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -39,7 +39,7 @@ pub(crate) struct ExecRequest {
     pub(crate) init: ProcessId,
     /// Path of the container's cgroup.
     pub(crate) cgroup: PathBuf,
-    /// The container's specification, with the arguments, environment, user and directory of this program.
+    /// The container's specification, with the arguments, environment, user and directory of the new process.
     pub(crate) spec: ContainerSpec,
     pub(crate) security: SecurityContext,
     /// The program's output is discarded. Standard error is closed when the program is executed, and says why if it
@@ -76,9 +76,6 @@ fn enter_and_run() -> Result<i32, Error> {
     let identity = identity(&Root::open(Path::new("/"))?, &request.spec)?;
     let slave = if request.spec.streams.tty { Some(make_terminal(&request.spec, &identity)?) } else { None };
     give_pipes_to(&request.spec, &identity).map_err(failed("change the owner of a stream"))?;
-    if request.spec.security.sparse_allocation {
-        super::allocation::refuse()?;
-    }
     set_limits(&request.spec)?;
     rustix::process::umask(Mode::from_raw_mode(0o022));
     change_directory(&request.spec.process.cwd)?;

@@ -19,7 +19,7 @@ use super::create::{CreatedContainer, bind};
 use super::fence::FenceProcesses;
 use super::logs::{Lines, LogWriter};
 use super::protocol::{Attach, MAX_LINE, Request, ShimResponse, line};
-use super::{Error, allocation, failed, memory, reap, terminal};
+use super::{Error, failed, memory, reap, terminal};
 use crate::cgroup::Cgroups;
 use crate::state::{Dirs, send_signal, write_atomic};
 
@@ -93,8 +93,6 @@ struct MainProcess {
     /// Closed when the program is executed; otherwise contains the reason why that failed.
     exec_error: OwnedFd,
     reason: Vec<u8>,
-    /// The listener of [`super::allocation`].
-    allocations: Option<OwnedFd>,
     fence: Option<FenceProcesses>,
 }
 
@@ -104,7 +102,6 @@ enum PollEvent {
     End,
     Connection,
     Exec,
-    Allocation,
     Output(usize),
     Input,
     Client(usize),
@@ -137,7 +134,6 @@ impl Shim {
                 started_at: None,
                 exec_error: made.exec_error,
                 reason: Vec::new(),
-                allocations: made.allocations,
                 fence: made.fence,
             },
             outputs,
@@ -175,13 +171,6 @@ impl Shim {
                 Some(_) => self.input.send(),
                 None => {}
             }
-            match ready.iter().find(|(event, _)| *event == PollEvent::Allocation) {
-                Some((_, flags)) if flags.contains(PollFlags::HUP) => self.program.allocations = None,
-                Some((_, flags)) if flags.contains(PollFlags::IN) => {
-                    self.program.allocations.iter().for_each(allocation::answer)
-                }
-                _ => {}
-            }
             self.serve_attached(&ready);
             self.serve(&ready);
             if is_ready(PollEvent::Connection) {
@@ -198,10 +187,6 @@ impl Shim {
         if matches!(self.program.phase, Phase::Starting) {
             events.push(PollEvent::Exec);
             fds.push(PollFd::new(&self.program.exec_error, PollFlags::IN));
-        }
-        if let Some(listener) = &self.program.allocations {
-            events.push(PollEvent::Allocation);
-            fds.push(PollFd::new(listener, PollFlags::IN));
         }
         // Without reading the output, the container blocks until its clients have read theirs.
         let is_full = self.attached.iter().any(Attached::is_full);
@@ -229,7 +214,7 @@ impl Shim {
         }
         let left = self.release_at.map(|at| at.saturating_duration_since(Instant::now()));
         let timeout = left.filter(|left| !left.is_zero()).and_then(|left| Timespec::try_from(left).ok());
-        // Directly before the wait, because each function that runs afterwards maps 64 kB of the program again.
+        // Directly before the wait, because each function that runs afterwards maps 64 kB of the binary again.
         if self.release_at.take_if(|_| timeout.is_none()).is_some() {
             memory::release_memory();
         }

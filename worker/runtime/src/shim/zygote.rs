@@ -1,6 +1,6 @@
 //! The zygote: the process that forks the shims.
 //!
-//! It loads and relocates the program and joins the shims' cgroup once, and all shims share that memory. It exits when
+//! It loads and relocates the binary and joins the shims' cgroup once, and all shims share that memory. It exits when
 //! the daemon closes the socket; the shims continue to run. The zygote never reads the requests to shims, because they
 //! may contain secrets: its memory, which every shim inherits, only contains the names of run directories.
 
@@ -21,7 +21,6 @@ use super::protocol::{ShimResponse, line};
 use super::{Error, answer, check_binary, close_inherited, failed, memory, redirect_to, run_shim};
 use crate::cgroup::Cgroups;
 use crate::state::{Dirs, ProcessId, write_atomic};
-use crate::workloads::Workloads;
 
 /// The descriptors of a shim: its request, a pipe for its answer, and its standard error.
 pub(crate) const STREAMS: usize = 3;
@@ -53,7 +52,6 @@ pub(super) fn main(cgroup_parent: &OsStr) -> i32 {
         let request = match receive(socket) {
             Ok(Some(request)) => request,
             Ok(None) => {
-                Workloads::thaw_all(&cgroups, cgroup_parent);
                 cgroups.leave_shims(cgroup_parent);
                 return 0;
             }

@@ -177,8 +177,6 @@ pub struct Security {
     pub cap_drop: Vec<String>,
     /// Which system calls are allowed.
     pub seccomp: Seccomp,
-    /// Whether only writes take disk space: `fallocate` extends a file, and reserves nothing. Files can't be cloned.
-    pub sparse_allocation: bool,
     /// Kills the container at a deadline. It needs a PID namespace of its own.
     pub fence: Option<crate::Fence>,
     /// AppArmor profile. Empty: the default profile; `unconfined`: no profile.
@@ -376,7 +374,7 @@ pub struct Resources {
     /// Limit of memory and swap together, in bytes; -1: no limit; `None`: twice the memory limit. Ignored if the kernel
     /// doesn't count swap.
     pub memory_swap: Option<i64>,
-    /// CPU time, in billionths of one processor.
+    /// CPU time, in billionths of one CPU.
     pub nano_cpus: Option<u64>,
     /// Length of a CPU scheduling period in microseconds: 1000 to 1000000.
     pub cpu_period: Option<u64>,
@@ -386,9 +384,9 @@ pub struct Resources {
     pub pids: Option<i64>,
     /// Memory in bytes that the kernel avoids to reclaim from it.
     pub memory_reservation: Option<u64>,
-    /// Relative share of CPU time when processors are busy: 2 to 262144; the default is 1024.
+    /// Relative share of CPU time when CPUs are busy: 2 to 262144; the default is 1024.
     pub cpu_shares: Option<u64>,
-    /// Processors that it may use, for example `0-3,5`. Empty: all.
+    /// CPUs that it may use, for example `0-3,5`. Empty: all.
     pub cpuset_cpus: String,
     /// Memory nodes that it may use. Empty: all.
     pub cpuset_mems: String,
@@ -401,9 +399,10 @@ pub struct Resources {
     pub cgroup_parent: String,
     /// The id of its service, whose containers share a cgroup limit. Empty: it has its own.
     pub service: String,
-    /// The stack of the token for which it runs; the runtime sets it for a service. It shares the limits of that stack,
+    /// The restricted stack for which it runs; the runtime sets it for a service. It shares the quotas of that stack,
     /// and gets a stricter seccomp filter.
-    pub token_stack: Option<String>,
+    #[serde(rename = "token_stack")]
+    pub restricted_stack: Option<String>,
 }
 
 /// I/O limits of a block device, per second.

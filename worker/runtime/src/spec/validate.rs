@@ -186,7 +186,7 @@ impl ContainerSpec {
         if let Some(nano) = self.resources.nano_cpus
             && !rules::NANO_CPUS.contains(&nano)
         {
-            return Err(field("cpus", &nano.to_string(), "at least 0.001 of a processor (1000000)"));
+            return Err(field("cpus", &nano.to_string(), "at least 0.001 of a CPU (1000000)"));
         }
         if !rules::OOM_SCORES.contains(&self.process.oom_score_adj.into()) {
             return Err(field("oom score", &self.process.oom_score_adj.to_string(), "from -1000 to 1000"));

@@ -3,8 +3,7 @@
 //! ```text
 //! PARENT/shims
 //! PARENT/workloads                            the machine without the reserve
-//!                 [/_tokens]                  all that tokens run
-//!                 [/_stack.NAME]              a stack of tokens, or one with a quota
+//!                 [/_stack.NAME]              a stack with a quota
 //!                 /_group.ID/CONTAINER        a service, or a single container
 //! PARENT/CONTAINER                            started by an earlier version
 //! ```
@@ -13,10 +12,9 @@
 //! block.
 
 mod cgroup_limit;
-mod neighbours;
 mod readings;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,12 +26,12 @@ use crate::limits::{self, Setting};
 use crate::spec::{ContainerSpec, Resources};
 pub use cgroup_limit::Resource;
 use cgroup_limit::{Consumer, SharedCapacity};
-use neighbours::SmallNeighbourTable;
 
 // No id of a container begins with an underscore.
-const TOKENS: &str = "_tokens";
 const STACK: &str = "_stack.";
 const GROUP: &str = "_group.";
+/// Earlier versions put restricted stacks below this cgroup. It exists until their containers have ended.
+const EARLIER_RESTRICTED: &str = "_tokens";
 
 /// What containers don't get of the machine. `None`: a default that depends on the machine's size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -49,20 +47,12 @@ pub struct Reserve {
 pub struct StackLimits {
     /// The name of the stack.
     pub name: String,
-    /// Whether tokens deploy it. Such stacks share a cgroup limit, and are killed first when memory runs out.
-    pub of_tokens: bool,
+    /// Whether it is a restricted stack.
+    pub restricted: bool,
     /// Memory in bytes.
     pub memory_bytes: Option<u64>,
-    /// CPU time, in billionths of one processor.
+    /// CPU time, in billionths of one CPU.
     pub nano_cpus: Option<u64>,
-}
-
-impl StackLimits {
-    /// Whether its reservations count against other stacks. The scheduler does not know what services without
-    /// reservations use, so a token could claim their memory. A quota is an administrator's consent to that.
-    fn may_reserve(&self) -> bool {
-        !self.of_tokens || self.memory_bytes.is_some()
-    }
 }
 
 /// What containers get of one resource.
@@ -80,8 +70,6 @@ struct Claim {
     path: PathBuf,
     reserved: u64,
     unused: u64,
-    /// Whether it counts against the neighbours in the current pool; see [`StackLimits::may_reserve`].
-    is_binding: bool,
 }
 
 /// The cgroups of one runtime.
@@ -132,12 +120,11 @@ impl Workloads {
         workloads.paths.lock().extend(workloads.containers().into_iter().map(|path| (name(&path).to_owned(), path)));
         // What happened before this daemon started is not reported.
         workloads.new_hits();
-        // The earlier daemon may have been killed together with its zygote.
         Self::thaw_all(&workloads.cgroups, &workloads.parent);
         workloads
     }
 
-    /// Thaws what a daemon that ended in [`Self::while_frozen`] has left frozen. Paused containers stay paused.
+    /// Earlier versions froze stacks to measure them, and may have been killed meanwhile. Paused containers stay paused.
     pub(crate) fn thaw_all(cgroups: &Cgroups, parent: &Path) {
         let mut unread = vec![parent.join(WORKLOADS)];
         while let Some(group) = unread.pop() {
@@ -187,56 +174,26 @@ impl Workloads {
         self.cgroups.below(&self.parent).into_iter().filter(|path| ![SHIMS, WORKLOADS].contains(&name(path))).collect()
     }
 
-    pub(crate) fn while_frozen<'a, T>(&self, ids: impl Iterator<Item = &'a str>, work: impl FnOnce() -> T) -> T {
-        let groups = self.above(ids);
-        self.freeze(&groups, true);
-        let result = work();
-        self.freeze(&groups, false);
-        result
-    }
-
-    pub(crate) fn is_frozen(&self, id: &str) -> bool {
-        self.above([id].into_iter()).iter().any(|group| self.cgroups.frozen(group))
-    }
-
-    /// The cgroups of the stacks of containers, or else of their services. Users pause only the containers' own.
-    fn above<'a>(&self, ids: impl Iterator<Item = &'a str>) -> BTreeSet<PathBuf> {
-        let paths = ids.filter_map(|id| self.path_of(id));
-        paths.filter_map(|path| stack_of(&path).or(self.group_of(&path)).map(Path::to_owned)).collect()
-    }
-
-    fn freeze(&self, groups: &BTreeSet<PathBuf>, frozen: bool) {
-        for group in groups.iter().filter(|group| self.cgroups.frozen(group) != frozen) {
-            if let Err(error) = self.cgroups.freeze(group, frozen)
-                && self.cgroups.exists(group)
-            {
-                tracing::warn!(%error, frozen, "the freezer of a stack can't be set");
-            }
-        }
-    }
-
     /// Chooses the parent cgroup of a container that names none, and applies the rules of its stack.
     pub(crate) fn place(&self, spec: &mut ContainerSpec) {
         let resources = &mut spec.resources;
         if !resources.cgroup_parent.trim_matches('/').is_empty() {
             return;
         }
-        let stack = match resources.token_stack.clone() {
+        let stack = match resources.restricted_stack.clone() {
             Some(name) => StackLimits {
-                of_tokens: true,
+                restricted: true,
                 ..self.stack(&component(STACK, &name)).unwrap_or(StackLimits { name, ..StackLimits::default() })
             },
             None => self.stacks.lock().get(&resources.service).cloned().unwrap_or_default(),
         };
-        let mut path = self.root.clone();
-        if stack.of_tokens {
-            path.push(TOKENS);
-            resources.token_stack = Some(stack.name.clone());
+        if stack.restricted {
+            resources.restricted_stack = Some(stack.name.clone());
         }
         let (score, reserved) = (&mut spec.process.oom_score_adj, self.reservations.lock().get(&spec.id).copied());
-        let reserved = reserved.filter(|_| stack.may_reserve()).unwrap_or(0);
-        *score = cgroup_limit::oom_score(*score, stack.of_tokens, reserved, self.allocatable_memory());
-        if stack.of_tokens || stack.memory_bytes.is_some() || stack.nano_cpus.is_some() {
+        *score = cgroup_limit::oom_score(*score, reserved.unwrap_or(0), self.allocatable_memory());
+        let mut path = self.root.clone();
+        if stack.memory_bytes.is_some() || stack.nano_cpus.is_some() {
             path.push(component(STACK, &stack.name));
         }
         // Version 1 refuses a limit above that of a parent.
@@ -260,21 +217,6 @@ impl Workloads {
             self.set_cgroup_limits(&mut last_free, Some(path));
         }
         Ok(())
-    }
-
-    /// Refuses the container of a token if its share of neighbours does not fit. Call after [`Self::add`], so that
-    /// containers which start together count each other.
-    pub(crate) fn admit(&self, path: &Path) -> Result<(), SmallNeighbourTable> {
-        let tokens = self.root.join(TOKENS);
-        let Some(stack) = stack_of(path).filter(|stack| stack.starts_with(&tokens)) else { return Ok(()) };
-        let count = |above: &Path| {
-            self.paths.lock().values().filter(|it| it.starts_with(above) && self.cgroups.exists(it)).count()
-        };
-        // Each stack has one more share, for the node's own links.
-        let needed = neighbours::needed_entries(count(stack) + 1, count(&tokens) + self.cgroups.below(&tokens).len());
-        let machine = rustix::system::sysinfo();
-        let memory = machine.totalram as usize * machine.mem_unit as usize;
-        neighbours::ensure_room(Path::new("/proc/sys/net"), needed, memory)
     }
 
     /// Call before the limits of a running container change.
@@ -395,36 +337,25 @@ impl Workloads {
             if resource == Resource::Memory { self.reservations.lock().clone() } else { BTreeMap::new() };
         let claim = |(id, reserved): (String, u64)| {
             let (path, reserved) = (self.path_of(&id)?, reserved.min(self.allocatable_memory()));
-            let stack = stack_of(&path).and_then(|stack| self.stack(name(stack)));
-            let is_binding = stack.map_or(!path.starts_with(self.root.join(TOKENS)), |stack| stack.may_reserve());
             let unused = reserved.saturating_sub(self.cgroups.used(resource, &path));
-            Some(Claim { path, reserved, unused, is_binding })
+            Some(Claim { path, reserved, unused })
         };
         reservations.into_iter().filter_map(claim).collect()
     }
 
     /// Sets the cgroup limits of the members of a pool, and of the groups below them. `claims`: those within the pool.
     fn divide(&self, mut pool: SharedCapacity, members: &[PathBuf], claims: &[Claim], only: Option<&Path>) {
-        let (resource, tokens) = (pool.resource, self.root.join(TOKENS));
+        let resource = pool.resource;
         let usage: Vec<u64> = members.iter().map(|path| self.cgroups.used(resource, path)).collect();
         // A member may have grown since the pool was read.
         pool.used = pool.used.max(usage.iter().sum());
-        let below = |path: &Path| claims.iter().filter(|it| it.path.starts_with(path)).cloned().collect::<Vec<_>>();
-        let reserved = |claims: &[Claim]| claims.iter().filter(|it| it.is_binding).map(|it| it.reserved).sum::<u64>();
-        let unused = |claims: &[Claim]| claims.iter().filter(|it| it.is_binding).map(|it| it.unused).sum::<u64>();
-        // The others may take what tokens use beyond their reservations and half of the memory.
-        let protected = below(&tokens).iter().map(|it| it.reserved).sum::<u64>().max(pool.capacity / 2);
-        let revocable = match resource {
-            Resource::Memory => self.cgroups.used(resource, &tokens).saturating_sub(protected),
-            Resource::Processes => 0,
-        };
+        let below = |path: &Path| claims.iter().filter(|claim| claim.path.starts_with(path)).cloned().collect::<Vec<_>>();
+        let reserved = |claims: &[Claim]| claims.iter().map(|claim| claim.reserved).sum::<u64>();
+        let unused = |claims: &[Claim]| claims.iter().map(|claim| claim.unused).sum::<u64>();
         for (path, used) in members.iter().zip(usage) {
-            let (mut own, current) = (below(path), self.cgroups.limit_of(resource, path));
+            let (own, current) = (below(path), self.cgroups.limit_of(resource, path));
             let withheld = unused(claims) - unused(&own);
-            let mut member = Consumer { used, current, reserved: reserved(&own), withheld, revocable: 0 };
-            if *path != tokens && path.parent().is_some_and(|above| self.root.starts_with(above)) {
-                member.revocable = revocable;
-            }
+            let member = Consumer { used, current, reserved: reserved(&own), withheld };
             let is_stack = name(path).starts_with(STACK);
             let mut most = u64::MAX;
             if is_stack && resource == Resource::Memory {
@@ -433,10 +364,6 @@ impl Workloads {
                     self.write(path, &limits::cpu_limit(stack.nano_cpus, self.cgroups.is_unified()));
                 }
                 let quota = stack.as_ref().and_then(|stack| stack.memory_bytes);
-                if quota.is_none() && path.starts_with(&tokens) {
-                    // For other tokens, which can take nothing back.
-                    member.withheld = withheld.max((pool.free() + used) / 4);
-                }
                 // A new daemon does not know the quota yet. A lower quota only ends growth.
                 most = if stack.is_none() { current } else { quota.unwrap_or(u64::MAX).max(used.min(current)) };
             }
@@ -444,8 +371,7 @@ impl Workloads {
             if cgroup_limit != current {
                 self.write(path, &[self.cgroups.limit_setting(resource, cgroup_limit)]);
             }
-            if is_stack || *path == tokens {
-                own.iter_mut().for_each(|claim| claim.is_binding |= is_stack);
+            if is_stack || name(path) == EARLIER_RESTRICTED {
                 self.divide(
                     SharedCapacity { resource, capacity: cgroup_limit, used },
                     &self.members(path, only),
@@ -479,11 +405,6 @@ impl Workloads {
             Err(error) => tracing::warn!(%error, "a limit that containers share can't be set"),
         }
     }
-}
-
-/// The cgroup of a container's stack.
-fn stack_of(container: &Path) -> Option<&Path> {
-    container.ancestors().find(|above| name(above).starts_with(STACK))
 }
 
 /// The last part of a cgroup's path.

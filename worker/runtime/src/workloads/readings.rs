@@ -104,6 +104,6 @@ fn number(text: &str) -> Option<u64> {
 }
 
 fn zfs_cache_bytes() -> Option<u64> {
-    let figures = fs::read_to_string("/proc/spl/kstat/zfs/arcstats").ok()?;
-    number(figures.lines().find(|line| line.starts_with("size "))?.split_whitespace().nth(2)?)
+    let stats = fs::read_to_string("/proc/spl/kstat/zfs/arcstats").ok()?;
+    number(stats.lines().find(|line| line.starts_with("size "))?.split_whitespace().nth(2)?)
 }

@@ -11,7 +11,7 @@ use skep_runtime::{Config, ContainerSpec, Exit, Runtime};
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_skep-shim-test");
-/// A long deadline, because processors may be busy.
+/// A long deadline, because CPUs may be busy.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Fixture {

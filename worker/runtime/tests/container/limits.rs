@@ -47,7 +47,7 @@ async fn the_number_of_processes_is_limited() -> Result<()> {
 }
 
 #[tokio::test]
-async fn processor_time_is_limited_and_measured() -> Result<()> {
+async fn cpu_time_is_limited_and_measured() -> Result<()> {
     if !limits("cpu") {
         return Ok(());
     }
@@ -61,7 +61,7 @@ async fn processor_time_is_limited_and_measured() -> Result<()> {
     tokio::time::sleep(Duration::from_secs(2)).await;
     let after = fixture.runtime.stats("cpu").await?;
     let share = Duration::from_nanos(after.cpu_ns - before.cpu_ns).as_secs_f64() / start.elapsed().as_secs_f64();
-    assert!(share < 0.2, "a tenth of a processor was {share:.2}");
+    assert!(share < 0.2, "a tenth of a CPU was {share:.2}");
     assert!(after.cpu_ns > before.cpu_ns && after.pids == 1 && after.memory_bytes > 0, "{before:?} {after:?}");
     assert_eq!(after.memory_limit, Some(64 << 20));
     assert!(matches!(fixture.runtime.state("cpu").await?, State::Running { .. }));

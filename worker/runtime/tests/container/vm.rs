@@ -12,7 +12,7 @@ use crate::fixture::BINARY;
 use skep_guest::Tree;
 use skep_machine::{Machine, find_kernel, script};
 
-/// One virtual machine at a time, because each needs a processor and a gigabyte of memory.
+/// One virtual machine at a time, because each needs a CPU and a gigabyte of memory.
 static TURN: Mutex<()> = Mutex::new(());
 
 /// Kernel modules with their dependencies. All but the first provide swap in compressed memory.
@@ -47,7 +47,7 @@ const HYBRID: &str = "
     mount -t cgroup2 -o nsdelegate cgroup2 /sys/fs/cgroup/unified
     mount -t securityfs securityfs /sys/kernel/security";
 
-/// Shortly before the deadline, prints blocked processes, memory, cgroups and processor usage.
+/// Shortly before the deadline, prints blocked processes, memory, cgroups and CPU usage.
 const WATCH: &str = "
 (
     sleep 185
@@ -67,7 +67,7 @@ const WATCH: &str = "
 const PROOF: &[&str] = &[
     "limits::out_of_memory_sets_a_flag",
     "limits::the_number_of_processes_is_limited",
-    "limits::processor_time_is_limited_and_measured",
+    "limits::cpu_time_is_limited_and_measured",
     "limits::written_values_match_the_request",
     "devices::rules_limit_the_access_to_devices",
     "exec::exec_has_the_restrictions_of_the_container",
@@ -79,7 +79,7 @@ const PROOF: &[&str] = &[
     "crash::killing_a_shim_ends_its_container",
 ];
 
-/// Tests that depend on cgroups or kernel file systems, and are fast enough for an emulated processor.
+/// Tests that depend on cgroups or kernel file systems, and are fast enough for an emulated CPU.
 const TEST_FILTERS: &str = "limits:: exec::exec_has exec::a_paused isolation::kernel isolation::containers_have isolation::programs \
     isolation::the_ crash::killing crash::orphaned crash::containers_ lifecycle::a_container_is lifecycle::a_running \
     lifecycle::stop_signals kernel_paths::side devices::rules cgroup_limits::a_stack --skip vm::";

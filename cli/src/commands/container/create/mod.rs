@@ -80,7 +80,7 @@ impl Flags {
         self.process.interactive
     }
 
-    /// The body of the create request. `attached`: this program reads the container's output.
+    /// The body of the create request. `attached`: the CLI reads the container's output.
     fn body(self, attached: bool) -> Result<ContainerCreateBody> {
         // Arguments after the image belong to the container, but a "-" in front of the image is a mistyped flag.
         ensure!(!self.image().starts_with('-'), "unknown flag: {}; see skep run --help", self.image());
@@ -105,7 +105,7 @@ impl Flags {
     }
 }
 
-/// Creates a container and returns its id. Pulls the image if it is missing. `attached`: this program reads the
+/// Creates a container and returns its id. Pulls the image if it is missing. `attached`: the CLI reads the
 /// container's output.
 pub(super) async fn container(client: &Client, flags: Flags, attached: bool) -> Result<String> {
     let (image, name) = (&flags.image().to_owned(), &flags.name.clone());

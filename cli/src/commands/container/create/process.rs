@@ -45,7 +45,7 @@ pub(super) struct ProcessFlags {
 }
 
 impl ProcessFlags {
-    /// Writes the flags to a request. `attached`: this program reads the container's output.
+    /// Writes the flags to a request. `attached`: the CLI reads the container's output.
     pub(super) fn apply(self, body: &mut ContainerCreateBody, attached: bool) -> Result<()> {
         // The variables of files come first, so that flags replace them.
         body.env =

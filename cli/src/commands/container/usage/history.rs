@@ -45,7 +45,7 @@ pub(super) async fn show(client: &Client, view: &View, metric: Metric) -> Result
         let range = view.since.map_or(SPAN as u32, |since| since.as_secs().try_into().unwrap_or(u32::MAX));
         let query = HistoryQuery { range, points: MAX_POINTS, ..HistoryQuery::default() };
         let history = client.system().history(&query).await?;
-        history.missing.iter().for_each(|why| output::warning(&format!("the figures are not complete: {why}")));
+        history.missing.iter().for_each(|why| output::warning(&format!("the metrics are not complete: {why}")));
         of_history(history, view.group(), metric)
     };
     table(&rows(series, view, metric, columns), view, metric).print_as(view.format.as_deref())
@@ -81,16 +81,16 @@ fn of_history(history: History, group: Group, metric: Metric) -> Vec<(String, Se
         }
     };
     if group == Group::Node {
-        history.nodes.into_iter().map(|it| (it.name, choose(it.cpu, it.memory, it.received, it.sent))).collect()
+        history.nodes.into_iter().map(|node| (node.name, choose(node.cpu, node.memory, node.received, node.sent))).collect()
     } else {
-        let of_service = |it: ServiceHistory| {
+        let of_service = |service: ServiceHistory| {
             // The time before a service was created is not part of its minimum and its average.
-            let figures = choose(it.cpu, it.memory, it.received, it.sent).0.into_iter().zip(it.tasks.0);
+            let metrics = choose(service.cpu, service.memory, service.received, service.sent).0.into_iter().zip(service.tasks.0);
             // Less than one task on average: it ran for that share of the period.
             let while_running = |(value, tasks): (Option<f32>, Option<f32>)| {
                 Some(value? / tasks.filter(|tasks| *tasks > 0.0)?.min(1.0))
             };
-            (it.name, Series(figures.map(while_running).collect()))
+            (service.name, Series(metrics.map(while_running).collect()))
         };
         history.services.into_iter().map(of_service).collect()
     }

@@ -36,7 +36,7 @@ struct UsageSums {
 /// The name and the node of a line, and its sums.
 type UsageRow<'a> = ((&'a str, &'a str), UsageSums);
 
-/// Prints the table. On a terminal, repeats this until the user ends the program.
+/// Prints the table. On a terminal, repeats this until the user ends the command.
 pub(super) async fn show(client: &Client, view: &View) -> Result<()> {
     let read = || client.system().usage(UsageQuery::default());
     if let Some(metric) = view.history {

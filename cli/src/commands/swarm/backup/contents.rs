@@ -10,7 +10,7 @@ pub(super) struct BackupSummary {
     pub(super) lines: Vec<String>,
 }
 
-/// Fails if the backup is damaged. `None`: this program can't read backups.
+/// Fails if the backup is damaged. `None`: the CLI can't read backups.
 #[cfg(target_os = "linux")]
 pub(super) fn read(backup: &[u8]) -> Result<Option<BackupSummary>> {
     use skep_daemon::backup::Contents;

@@ -1,4 +1,4 @@
-//! `skep swarm backup` and `skep swarm restore`. The node sends and receives the state of the swarm; this program
+//! `skep swarm backup` and `skep swarm restore`. The node sends and receives the state of the swarm; the CLI
 //! encrypts it, so that the password stays here.
 
 mod age;
@@ -121,7 +121,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Decrypts a backup, and checks it as far as this program can.
+/// Decrypts a backup, and checks it as far as the CLI can.
 fn open(file: &[u8], password: &str) -> Result<(Vec<u8>, Option<BackupSummary>)> {
     let backup = age::decrypt(file, password)?;
     let contents = contents::read(&backup)?;

@@ -1,4 +1,4 @@
-//! Counts the instructions of fixed pieces of work with Valgrind, and compares them with the committed figures. Unlike
+//! Counts the instructions of fixed pieces of work with Valgrind, and compares them with the committed results. Unlike
 //! times, these counts hardly depend on the machine or on its load. It also checks that events cost little more in a
 //! larger cluster. `make bench-guard` runs it.
 
@@ -19,13 +19,15 @@ use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use skep_net_plan as net;
 use skep_plan::assignment::Delta;
-use skep_plan::{Inputs, Plan, Planner};
+use skep_plan::Planner;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action};
 use skep_state::State;
+use skep_domain::round::draft::Plan;
+use skep_domain::round::inputs::Inputs;
 
-const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/benchmarks/instructions.json");
+const RESULTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/benchmarks/instructions.json");
 const TOLERANCE: f64 = 1.1;
 /// What an event may cost with ten times the nodes and tasks. Deeper trees explain some growth.
 const MAX_GROWTH: f64 = 2.0;
@@ -54,7 +56,7 @@ fn main() -> Result<()> {
         ["growth"] => compare_sizes(),
         ["prepare", name, nodes] => events::prepare(name, nodes.parse()?).map(std::mem::forget),
         ["run", name, nodes] => events::prepare(name, nodes.parse()?)?(),
-        ["accept"] => Ok(std::fs::write(FIGURES, format!("{:#}\n", serde_json::json!(measure()?)))?),
+        ["accept"] => Ok(std::fs::write(RESULTS, format!("{:#}\n", serde_json::json!(measure()?)))?),
         [stage @ ("prepare" | "run"), name] => {
             let (_, prepare) = WORKLOADS.iter().find(|(known, _)| *known == name).context("no such workload")?;
             let work = prepare()?;
@@ -70,7 +72,7 @@ fn main() -> Result<()> {
 }
 
 fn compare(measured: &BTreeMap<&str, u64>) -> Result<()> {
-    let committed: BTreeMap<String, u64> = serde_json::from_str(&std::fs::read_to_string(FIGURES)?)?;
+    let committed: BTreeMap<String, u64> = serde_json::from_str(&std::fs::read_to_string(RESULTS)?)?;
     let mut is_slower = false;
     for (name, count) in measured {
         let ratio = *count as f64 / committed.get(*name).copied().unwrap_or_default() as f64;
@@ -115,8 +117,8 @@ fn count(stage: &str, arguments: &[&str]) -> Result<u64> {
     valgrind.args(["--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"]);
     let output = valgrind.arg(std::env::current_exe()?).arg(stage).args(arguments).output().context("valgrind")?;
     let text = String::from_utf8_lossy(&output.stderr);
-    let figure = text.lines().find_map(|line| line.split_once("refs:")).filter(|_| output.status.success());
-    Ok(figure.with_context(|| format!("{arguments:?}: {text}"))?.1.trim().replace(',', "").parse()?)
+    let result = text.lines().find_map(|line| line.split_once("refs:")).filter(|_| output.status.success());
+    Ok(result.with_context(|| format!("{arguments:?}: {text}"))?.1.trim().replace(',', "").parse()?)
 }
 
 fn node(number: u64) -> v1::Node {

@@ -1,4 +1,4 @@
-//! The visitors of one name. They send requests at a fixed rate, also while earlier ones have no answer.
+//! The clients of one name. They send requests at a fixed rate, also while earlier ones have no answer.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -16,7 +16,7 @@ pub(super) const RATE: u32 = 50;
 /// After this time without an answer, a request has failed.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A host name at a proxy. Use it in the network namespace of the visitors.
+/// A host name at a proxy. Use it in the network namespace of the clients.
 pub(super) struct Site {
     pub(super) proxy: SocketAddr,
     pub(super) host: String,

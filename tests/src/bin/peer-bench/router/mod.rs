@@ -31,10 +31,10 @@ const URL: &str = "https://localhost/";
 const SPEED_ROWS: [(&str, usize); 6] = [
     ("HTTP/1.1: requests per second", 0),
     ("HTTP/1.1: 99th percentile (ms)", 1),
-    ("HTTP/1.1: processor time for a request (µs)", 1),
+    ("HTTP/1.1: CPU time for a request (µs)", 1),
     ("HTTP/2: requests per second", 0),
     ("HTTP/2: 99th percentile (ms)", 1),
-    ("HTTP/2: processor time for a request (µs)", 1),
+    ("HTTP/2: CPU time for a request (µs)", 1),
 ];
 const HTTP1_RATE: usize = 0;
 const HTTP1_PERCENTILE: usize = 1;
@@ -82,7 +82,7 @@ pub(crate) fn compare_memory() -> Result<()> {
         "the resident peak in MB, with TLS 1.3. A mostly idle connection sends a request \
          every 20 s; active connections all receive a slow response at the same time. \
          [The reference](reference/router.md#timeouts-and-limits) \
-         compares the figures with their budget.\n\n{}",
+         compares the results with their budget.\n\n{}",
         table(&MEMORY_ROWS, &columns)
     );
     publish("router-memory", "The router's memory", &text, &columns)
@@ -116,7 +116,7 @@ fn measure_speed(testbed: &Testbed) -> Result<()> {
         "medians of {ROUNDS} rounds, in which the proxies take turns of {TURN_SECONDS} s, with TLS 1.3 \
          and responses of 1 kB, on a loopback link. The proxy has {} of the cores; the client and the server behind the proxy share as \
          many others. HTTP/1.1: `wrk` with 64 connections; its percentile comes from one load of {PERCENTILE_SECONDS} s. HTTP/2: `h2load` \
-         with 16 connections of 8 streams. Skep is the router's process as a program of its own \
+         with 16 connections of 8 streams. Skep is the router's process as a binary of its own \
          (`router/examples/standalone.rs`).\n\n{}\nSkep's rate divided by that of nginx in the same round: {} with HTTP/1.1, \
          and {} with HTTP/2. A new route beside 1,000 others answers {:.2} s after the node has it.\n",
         testbed.half,
@@ -152,11 +152,11 @@ fn percentile(values: &mut [f64], percent: usize) -> f64 {
     values[values.len() * percent / 100]
 }
 
-/// Adds the proxy's processor time to the rate and the percentile that `client` returns.
+/// Adds the proxy's CPU time to the rate and the percentile that `client` returns.
 fn load(proxy: &Started, client: impl FnOnce() -> Result<[f64; 2]>) -> Result<[f64; 3]> {
-    let before = proxy.processor_time()?;
+    let before = proxy.cpu_time()?;
     let [rate, slow] = client()?;
-    Ok([rate, slow, (proxy.processor_time()? - before) * 1e6 / (rate * f64::from(TURN_SECONDS))])
+    Ok([rate, slow, (proxy.cpu_time()? - before) * 1e6 / (rate * f64::from(TURN_SECONDS))])
 }
 
 fn wrk(testbed: &Testbed, seconds: u32) -> Result<[f64; 2]> {

@@ -189,8 +189,8 @@ impl Started {
         Ok(self.read("status")?.iter().map(kibibytes).sum::<Option<f64>>().context("no VmHWM")? * 1024.0 / 1e6)
     }
 
-    /// The processor time so far, in seconds.
-    pub(super) fn processor_time(&self) -> Result<f64> {
+    /// The CPU time so far, in seconds.
+    pub(super) fn cpu_time(&self) -> Result<f64> {
         let ticks = |stat: &String| stat.split(' ').skip(13).take(2).map(str::parse::<f64>).sum::<Result<f64, _>>();
         Ok(self.read("stat")?.iter().map(ticks).sum::<Result<f64, _>>()? / 100.0)
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use skep_lab::Stage;
-use skep_tests::{Cluster, DEADLINE, api, eventually, program, retry};
+use skep_tests::{Cluster, DEADLINE, api, eventually, artifact, retry};
 
 use super::images;
 use super::orders::Orders;
@@ -210,7 +210,7 @@ impl Shop {
     }
 
     fn command(&self, args: &[&str]) -> Result<Command> {
-        let mut command = Command::new(program("skep")?);
+        let mut command = Command::new(artifact("skep")?);
         let node = format!("unix://{}", self.cluster.lab.socket(ASKED).display());
         command.args(args).env("SKEP_HOST", node).current_dir(files()).stdin(Stdio::null());
         Ok(command)

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use skep_tests::{Cluster, api, client, program, retry};
+use skep_tests::{Cluster, api, client, artifact, retry};
 use tempfile::TempDir;
 
 /// Process 1 changes its user, as in most images, and so loses its parent-death signal.
@@ -59,7 +59,7 @@ pub(super) const SQLITE: Product = (
 /// How far the clock of a virtual machine may be behind, in seconds.
 const CLOCK_LAG: f64 = 5.0;
 
-/// Waits long enough for a database on an emulated processor.
+/// Waits long enough for a database on an emulated CPU.
 pub(super) fn patiently<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
     retry(Duration::from_secs(300), Duration::from_millis(250), what, attempt)
 }
@@ -80,7 +80,7 @@ pub(super) fn build(cluster: &Cluster, (name, functions): Product) -> Result<boo
     fs::write(context.path().join("Dockerfile"), dockerfile)?;
     cluster.load_shell("n1")?;
     // In a virtual machine, this takes longer than the lab lets a command run.
-    let mut build = Command::new(program("skep")?);
+    let mut build = Command::new(artifact("skep")?);
     build.env("SKEP_HOST", format!("unix://{}", cluster.lab.socket("n1").display()));
     let built = build.args(["build", "--quiet", "--tag", name]).arg(context.path()).output()?;
     ensure!(built.status.success(), "the image {name}: {}", String::from_utf8_lossy(&built.stderr));
@@ -141,11 +141,11 @@ impl<'a> WrittenDatabase<'a> {
     /// Its volume in the list of a manager.
     pub(super) fn volume(&self, asked: &str) -> Result<Value> {
         let listed = api(&self.cluster.lab.socket(asked), "/swarm/volumes")?;
-        let is_own = |it: &&Value| it["Name"] == *self.name && it["State"] == "ready";
+        let is_own = |volume: &&Value| volume["Name"] == *self.name && volume["State"] == "ready";
         listed.as_array().into_iter().flatten().find(is_own).cloned().with_context(|| listed.to_string())
     }
 
-    /// Waits until a current standby would take over. Returns the owner and the standby.
+    /// Waits until a current standby would take over. Returns the primary and the standby.
     pub(super) fn await_protection(&self) -> Result<[String; 2]> {
         patiently(&format!("the standby of {}", self.name), || {
             // A current copy may be five seconds old, and a database does not survive a crash during its creation.

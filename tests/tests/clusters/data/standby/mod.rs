@@ -31,7 +31,7 @@ enum Fault {
 /// `None`: this machine has no btrfs.
 fn cluster(name: &str, disk_bytes: u64) -> Result<Option<Cluster>> {
     let has_module =
-        || std::process::Command::new("modprobe").args(["-n", "btrfs"]).status().is_ok_and(|it| it.success());
+        || std::process::Command::new("modprobe").args(["-n", "btrfs"]).status().is_ok_and(|status| status.success());
     if !fs::exists("/sys/fs/btrfs")? && !has_module() {
         eprintln!("UNTESTED: standby copies need btrfs");
         return Ok(None);
@@ -89,7 +89,7 @@ fn fail_over(
     for database in databases {
         database.verify().with_context(|| format!("{} after {fault:?} of {victim}", database.name))?;
         for prefix in ["", "-extra"].map(|suffix| format!("{}{suffix}-former-", database.name)) {
-            patiently("the copy of the former owner", || {
+            patiently("the copy of the former primary", || {
                 let names = cluster.skep(&victim, &["volume", "ls", "--quiet"])?;
                 let former = names.lines().find(|name| name.starts_with(&prefix)).with_context(|| names.clone())?;
                 cluster.skep(&victim, &["volume", "rm", former])
@@ -112,7 +112,7 @@ fn postgresql_survives_a_power_failure_a_partition_and_a_frozen_node() -> Result
         fail_over(&cluster, &mut [&mut database], fault, |_| Ok(()))?;
     }
     let status = String::from_utf8(cluster.lab.skep("n1", &["status"])?.stdout)?;
-    ensure!(status.contains("has taken over from"), "{status}");
+    ensure!(status.contains("failed over from"), "{status}");
     cluster.down()
 }
 
@@ -127,13 +127,13 @@ fn a_volume_gets_a_standby_needs_neither_that_nor_a_quorum_and_loses_it_again() 
         |label| skep(&cluster, &format!("service update --detach --mount-add source=db,target=/data{label} db"));
     let first = database.volume("n1")?["Node"].clone();
     relabel(AUTO)?;
-    let [owner, standby] = database.await_protection()?;
+    let [primary, standby] = database.await_protection()?;
     database.verify()?;
-    ensure!(first == owner && database.runs()? == 2, "one restart on {first}");
+    ensure!(first == primary && database.runs()? == 2, "one restart on {first}");
     ensure!(skep(&cluster, "volume ls --all")?.contains(&format!("{standby}: ")));
 
     // Both daemons restart, as in an upgrade. Then the standby fails.
-    for node in [&owner, &standby] {
+    for node in [&primary, &standby] {
         lab.restart(node)?;
     }
     database.await_protection()?;
@@ -154,15 +154,15 @@ fn a_volume_gets_a_standby_needs_neither_that_nor_a_quorum_and_loses_it_again() 
     on_all(block)?;
     database.await_writes_for(BEYOND_LEASE)?;
     on_all("nft delete table inet test")?;
-    ensure!(database.await_protection()?[0] == owner && database.runs()? == 2, "the task was interrupted");
+    ensure!(database.await_protection()?[0] == primary && database.runs()? == 2, "the task was interrupted");
 
-    patiently("the drain", || skep(&cluster, &format!("node drain --move-volumes {owner}")))?;
+    patiently("the drain", || skep(&cluster, &format!("node drain --move-volumes {primary}")))?;
     database.verify()?;
-    let [owner, _] = database.await_protection()?;
+    let [primary, _] = database.await_protection()?;
     relabel("")?;
     patiently("a plain directory, and no image", || {
         let plain = "cd $0/engine/volumes && test ! -L db && test ! -L db-extra && test ! -e .pool.btrfs";
-        ensure!(lab.exec(&owner, "sh")?.args(["-c", plain]).arg(lab.data_dir(&owner)).status()?.success());
+        ensure!(lab.exec(&primary, "sh")?.args(["-c", plain]).arg(lab.data_dir(&primary)).status()?.success());
         Ok(())
     })?;
     database.verify()?;
@@ -188,29 +188,29 @@ mod long {
         }
         skep(&cluster, "node update --availability pause n1")?;
         let (lab, mut database) = (&cluster.lab, WrittenDatabase::create(&cluster, "sqlite", "db", AUTO, 0.1)?);
-        let [owner, standby] = database.await_protection()?;
-        lab.throttle(&owner, Some(0.02))?;
+        let [primary, standby] = database.await_protection()?;
+        lab.throttle(&primary, Some(0.02))?;
         database.await_writes_for(2.0 * BEYOND_LEASE)?;
-        lab.throttle(&owner, None)?;
-        ensure!(database.await_protection()?[0] == owner && database.runs()? == 1, "the task was interrupted");
+        lab.throttle(&primary, None)?;
+        ensure!(database.await_protection()?[0] == primary && database.runs()? == 1, "the task was interrupted");
 
         skep(
             &cluster,
             &format!("service update --mount-add source=db,target=/data{} db", AUTO.replace("auto", "manual")),
         )?;
-        lab.kill_daemon(&owner)?;
+        lab.kill_daemon(&primary)?;
         database.await_writes_for(BEYOND_LEASE)?;
-        lab.cut_power(&owner)?;
+        lab.cut_power(&primary)?;
         patiently("the recovery", || skep(&cluster, "volume recover --yes db"))?;
         ensure!(database.volume("n1")?["Node"] == standby);
-        database.note_failover("n1", &owner)?;
+        database.note_failover("n1", &primary)?;
         database.verify()?;
         cluster.down()
     }
 
     /// `make failovers` sets the variables.
     fn variable(name: &str, default: u64) -> u64 {
-        std::env::var(name).ok().and_then(|it| it.parse().ok()).unwrap_or(default)
+        std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
     }
 
     #[test]
@@ -230,7 +230,7 @@ mod long {
         if !crate::machines::is_possible() {
             return Ok(());
         }
-        // The larger databases need the optimised program.
+        // The larger databases need the optimised binary.
         let products = if std::env::var_os("SKEP_TESTED").is_some() { &[POSTGRESQL, MARIADB][..] } else { &[] };
         let cluster = Cluster::of_virtual_machines("standby-vm", 3, 3)?;
         let faults = [Fault::PowerFailure, Fault::PowerFailure, Fault::Partition];
@@ -251,10 +251,10 @@ mod long {
         }
         let (mut done, mut rounds) = (0, 0);
         while done < wanted {
-            let owners =
-                databases.iter().map(|it| Ok(it.await_protection()?[0].clone())).collect::<Result<Vec<_>>>()?;
-            let victim = owners.choose(&mut random).context("no database")?;
-            let hit = databases.iter_mut().zip(&owners).filter(|(_, owner)| *owner == victim);
+            let primaries =
+                databases.iter().map(|database| Ok(database.await_protection()?[0].clone())).collect::<Result<Vec<_>>>()?;
+            let victim = primaries.choose(&mut random).context("no database")?;
+            let hit = databases.iter_mut().zip(&primaries).filter(|(_, primary)| *primary == victim);
             let mut hit: Vec<_> = hit.map(|(database, _)| database).collect();
             let fault = *faults.choose(&mut random).context("no fault")?;
             let leader_dies = random.random_bool(0.5).then(|| Duration::from_millis(random.random_range(0..20_000)));

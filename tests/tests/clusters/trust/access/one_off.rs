@@ -10,7 +10,7 @@ use super::{CONTENT, admin, deploy, output, refused};
 
 /// `skep` on n1, with the words of `line` and then a script for the shell, if there is one.
 fn skep(cluster: &Cluster, token: Option<&str>, line: &str, script: Option<&str>) -> Result<Command> {
-    let mut command = Command::new(skep_tests::program("skep")?);
+    let mut command = Command::new(skep_tests::artifact("skep")?);
     command.args(line.split(' ')).args(script.into_iter().flat_map(|script| ["--", "sh", "-c", script]));
     command.env("SKEP_HOST", format!("unix://{}", cluster.lab.socket("n1").display()));
     command.envs(token.map(|token| ("SKEP_TOKEN", token)));
@@ -98,7 +98,7 @@ fn tokens_need_exec(cluster: &Cluster) -> Result<()> {
     ensure!(run(&dev, "service run shop_web cat /run/secrets/key")? == CONTENT[0]);
 
     run(&token("all --role view --exec")?, "service run bank_web true")?;
-    ensure!(!admin(cluster, "quota ls")?.contains("bank"), "it has become a stack of tokens");
+    ensure!(!admin(cluster, "quota ls")?.contains("bank"), "it has become a restricted stack");
 
     let before = cluster.wait_for_tasks("n1", "shop_web", 1)?;
     run(&ci, "service restart shop_web")?;

@@ -39,7 +39,7 @@ impl<'a> Scene<'a> {
     }
 
     fn with_token(&self, line: &str) -> Result<String> {
-        let mut command = Command::new(skep_tests::program("skep")?);
+        let mut command = Command::new(skep_tests::artifact("skep")?);
         command.arg("-H").arg(format!("unix://{}", self.cluster.lab.socket("n1").display()));
         output(command.args(line.split(' ')).env("SKEP_TOKEN", &self.token))
     }

@@ -29,10 +29,10 @@ unit=$(ls /usr/local/lib/systemd/system/skep.service /usr/lib/systemd/system/ske
 running() { [ -e /run/daemon ] && kill -0 "$(cat /run/daemon)" 2>/dev/null; }
 start() {
     running && return
-    program=$(sed -n 's/^ExecStart=\([^ ]*\) .*/\1/p' "$unit")
-    setsid "$program" daemon < /dev/null >> /run/daemon.log 2>&1 &
+    binary=$(sed -n 's/^ExecStart=\([^ ]*\) .*/\1/p' "$unit")
+    setsid "$binary" daemon < /dev/null >> /run/daemon.log 2>&1 &
     echo $! > /run/daemon
-    until "$program" --context default version > /dev/null 2>&1; do running || exit 1; sleep 0.05; done
+    until "$binary" --context default version > /dev/null 2>&1; do running || exit 1; sleep 0.05; done
 }
 stop() {
     running || return

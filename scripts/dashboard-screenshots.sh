@@ -1,5 +1,5 @@
 #!/bin/sh
-# Photographs each screen of the web page in a lab: three widths, light and dark, healthy and broken. Copies those of the README.
+# Photographs each screen of the dashboard in a lab: three widths, light and dark, healthy and broken. Copies those of the README.
 # shellcheck source=scripts/common.sh
 . "$(dirname "$0")/common.sh"
 
@@ -13,5 +13,5 @@ cp "$(command -v busybox)" "$shell/bin"
 for name in sh sleep nslookup uptime; do ln -s busybox "$shell/bin/$name"; done
 tar -C "$shell" -c bin | target/skep -H "unix:///run/skep-lab/$lab/n1/skep.sock" image import - busybox
 unshare --net sh -c 'ip link set lo up && exec "$@"' - node web/browser/screenshots.mjs target/skep "$lab" "$out/screenshots"
-cp "$out/screenshots/broken-overview-1024-dark.png" docs/images/page-overview.png
-cp "$out/screenshots/healthy-service-1024-light.png" docs/images/page-service.png
+cp "$out/screenshots/broken-overview-1024-dark.png" docs/images/dashboard-overview.png
+cp "$out/screenshots/healthy-service-1024-light.png" docs/images/dashboard-service.png

@@ -1,4 +1,4 @@
-//! Measures the overview of the web page, and what an open page costs a manager. Docker Swarm has no page.
+//! Measures the overview of the dashboard, and what an open dashboard costs a manager. Docker Swarm has none.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -20,14 +20,14 @@ const SERVICES_IN_STACK: u64 = 10;
 /// As in the browser.
 const REFRESH: Duration = Duration::from_secs(10);
 const REFRESHES: u32 = 6;
-const ASSETS: [&str; 4] = ["tokens.css", "page.css", "page.js", "idiomorph.js"];
+const ASSETS: [&str; 4] = ["tokens.css", "dashboard.css", "dashboard.js", "idiomorph.js"];
 
 /// Measures both sizes, and writes the results into the document.
 pub(crate) fn measure() -> Result<()> {
     let _fresh = [Fresh::disk(20 << 30)?, Fresh::memory()?];
     let mut rows = String::new();
     for (nodes, services) in SIZES {
-        let name = "bench-page".to_owned();
+        let name = "bench-dashboard".to_owned();
         let plan = Plan { name, nodes, managers: 3, stage: Stage::Swarm, disk: None, virtual_machines: false };
         let row = Lab::up(&plan, &released("skep")?, &mut |_| {}).and_then(|lab| row(&lab, services));
         Lab::down(&plan.name)?;
@@ -36,13 +36,13 @@ pub(crate) fn measure() -> Result<()> {
     let text = format!(
         "with all nodes on one machine and one task for each service. The overview is fetched \
          {REFRESHES} times, as a browser does it; its size includes styles and scripts. An event is a new config, and its time ends when \
-         the page has announced it and sent the overview again (the longest of {REFRESHES}). CPU time and memory are those of the \
+         the dashboard has announced it and sent the overview again (the longest of {REFRESHES}). CPU time and memory are those of the \
          leader's daemon, with the history on. The budgets: 100 ms, 150 kB and 1 s; 0.5 % for an idle manager of three nodes; 1 % and \
-         10 MB more with an open page.\n\n\
-         | cluster | overview: median (ms) | the first (ms) | transferred (kB) | an event (ms) | idle (% of a core) | page open | closed again | more memory while open (MB) |\n\
+         10 MB more with an open dashboard.\n\n\
+         | cluster | overview: median (ms) | the first (ms) | transferred (kB) | an event (ms) | idle (% of a core) | dashboard open | closed again | more memory while open (MB) |\n\
          |---|---|---|---|---|---|---|---|---|\n{rows}"
     );
-    publish("page", "The web page", &text, &rows)
+    publish("dashboard", "The dashboard", &text, &rows)
 }
 
 fn row(lab: &Lab, services: u64) -> Result<String> {
@@ -167,7 +167,7 @@ impl Tab {
         let output = self.curl(path).args(["-o", "/dev/null", "-w", "%{time_total} %{size_download}"]).output()?;
         ensure!(output.status.success(), "{path}: {}", String::from_utf8_lossy(&output.stderr));
         let text = String::from_utf8(output.stdout)?;
-        let (seconds, bytes) = text.split_once(' ').context("curl has printed no figures")?;
+        let (seconds, bytes) = text.split_once(' ').context("curl has printed no results")?;
         Ok((seconds.parse::<f64>()? * 1000.0, bytes.parse::<f64>()? / 1000.0))
     }
 }

@@ -1,4 +1,4 @@
-//! `skep ui`: serves the web page on loopback until it is interrupted.
+//! `skep ui`: serves the dashboard on loopback until it is interrupted.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -21,7 +21,7 @@ pub(crate) struct Args {
     /// Loopback address and port
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// Serve the page under this host name through the router instead, with tokens as logins
+    /// Serve the dashboard under this host name through the router instead, with tokens as logins
     #[arg(long, value_name = "HOST", conflicts_with_all = ["no_open", "listen", "hosted"])]
     publish: Option<String>,
     /// Serve behind the HTTPS router, with tokens as logins
@@ -52,7 +52,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
 }
 
 async fn publish(client: &Client, host: &str) -> Result<()> {
-    let service = client.routes().publish_page(host).await?;
+    let service = client.routes().publish_dashboard(host).await?;
     let changed = Changed { id: service.id, revision: Some(service.revision) };
     progress::wait(client, &changed, ProgressOutput::Progress, Operation::Change).await?;
     output::line("Log in there with a token, such as one of `skep token create NAME --role view`.")

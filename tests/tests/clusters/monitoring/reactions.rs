@@ -12,7 +12,7 @@ use skep_lab::layout::OUTSIDE;
 use skep_net_kernel::ns::Namespace;
 use skep_tests::{Cluster, DEADLINE, api, eventually};
 
-use crate::routes::{Visitor, refused, skep};
+use crate::routes::{HttpClient, refused, skep};
 
 /// The part of each address that must not appear anywhere.
 const SECRET: &str = "s3cr3t";
@@ -56,7 +56,7 @@ impl Webhook {
             }
             let next = self.messages.recv_timeout(DEADLINE);
             let (status, body) = next.with_context(|| format!("no \"{wanted}\" after {:?}", self.received))?;
-            let [event, name] = [&body["Event"], &body["Object"]["Name"]].map(|it| it.as_str().unwrap_or_default());
+            let [event, name] = [&body["Event"], &body["Object"]["Name"]].map(|field| field.as_str().unwrap_or_default());
             self.received.push((format!("{status} {event} {name}").trim_end().to_owned(), body));
         }
     }
@@ -91,14 +91,14 @@ fn tests_tell_the_truth(cluster: &Cluster, webhook: &Webhook) -> Result<()> {
 }
 
 fn a_service_grows(cluster: &Cluster) -> Result<()> {
-    let visitor = Visitor::new(cluster)?;
-    visitor.trust(&skep(cluster, "n2", "route ca")?)?;
+    let http_client = HttpClient::new(cluster)?;
+    http_client.trust(&skep(cluster, "n2", "route ca")?)?;
     let has_grown = || {
         let history = skep(cluster, "n2", "service history shop")?;
         ensure!(history.contains("scaled from 1 to 2") && history.contains("the goal is 1"), "{history}");
         Ok(())
     };
-    visitor.under_load("shop.test", 0, || eventually("the service grows", has_grown))?;
+    http_client.under_load("shop.test", 0, || eventually("the service grows", has_grown))?;
     cluster.wait_for_tasks("n2", "shop", 2).map(drop)
 }
 
@@ -115,7 +115,7 @@ fn a_webhook_gets_each_message_once_and_a_service_grows_under_load() -> Result<(
     skep(&cluster, "n2", &format!("service create --name shop {flags} whoami"))?;
     let file = files.path().join("compose.yml");
     fs::write(&file, STACK)?;
-    refused(&cluster, "n2", &format!("stack deploy -c {} blog", file.display()), "has failed")?;
+    refused(&cluster, "n2", &format!("stack deploy -c {} blog", file.display()), "of stack blog failed")?;
     webhook.expect("200 deployment-failed blog")?;
     a_service_grows(&cluster)?;
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use skep_lab::layout::OUTSIDE;
 use skep_tests::{Cluster, api, client, eventually};
 
-use crate::routes::{Visitor, skep};
+use crate::routes::{HttpClient, skep};
 
 const REFERENCE: &str = include_str!("../../../../docs/reference/metrics.md");
 
@@ -88,13 +88,13 @@ fn prometheus_and_the_history_see_the_load_of_a_service() -> Result<()> {
     skep(&cluster, "n1", &format!("service create --name shop_web --replicas 2 --update-monitor 1ms {flags} whoami"))?;
     skep(&cluster, "n1", "service create -d --name nowhere --constraint node.hostname==none whoami")?;
     skep(&cluster, "n1", "exec shop_web.1 /whoami get http://shop_web/")?;
-    let visitor = Visitor::new(&cluster)?;
-    visitor.trust(&skep(&cluster, "n1", "route ca")?)?;
-    let sent = visitor.under_load("shop.test", 2000, || Ok(()))?;
+    let http_client = HttpClient::new(&cluster)?;
+    http_client.trust(&skep(&cluster, "n1", "route ca")?)?;
+    let sent = http_client.under_load("shop.test", 2000, || Ok(()))?;
     let counted = format!(r#"sum(skep_router_requests_total{{service="shop_web", code="2xx"}}) == {sent}"#);
     eventually("the routers have counted each request", || query(&cluster, &counted))?;
-    visitor.under_load("shop.test", 0, || {
-        QUERIES.iter().try_for_each(|it| eventually("a result", || query(&cluster, it)))
+    http_client.under_load("shop.test", 0, || {
+        QUERIES.iter().try_for_each(|expression| eventually("a result", || query(&cluster, expression)))
     })?;
     drop(prometheus);
 
@@ -117,16 +117,16 @@ fn prometheus_and_the_history_see_the_load_of_a_service() -> Result<()> {
 
 fn history_outlives_tasks_and_daemons(cluster: &Cluster) -> Result<()> {
     let read = || api(&cluster.lab.socket("n1"), "/history?range=600&points=60&service=shop_web");
-    let peak = |figure: &str| {
+    let peak = |metric: &str| {
         let history = read()?;
-        let values = history["Services"][0][figure].as_array().with_context(|| history.to_string())?;
+        let values = history["Services"][0][metric].as_array().with_context(|| history.to_string())?;
         anyhow::Ok(values.iter().filter_map(Value::as_f64).fold(0.0, f64::max))
     };
-    let has_figures = || {
+    let has_metrics = || {
         ensure!(peak("Tasks")? == 2.0 && peak("CPU")? > 0.0 && peak("Requests")? > 0.0 && peak("Errors")? == 0.0);
         Ok(())
     };
-    eventually("the history has both tasks", has_figures)?;
+    eventually("the history has both tasks", has_metrics)?;
     for (stack, is_visible) in [("shop", true), ("bank", false)] {
         let token = skep(cluster, "n1", &format!("token create {stack} --role view --stack {stack}"))?;
         let mut command = cluster.lab.exec("n1", "skep")?;
@@ -136,7 +136,7 @@ fn history_outlives_tasks_and_daemons(cluster: &Cluster) -> Result<()> {
     }
     skep(cluster, "n1", "service rm shop_web")?;
     cluster.lab.restart("n2")?;
-    eventually("it still has them", has_figures)?;
+    eventually("it still has them", has_metrics)?;
     let table = skep(cluster, "n1", "stats --history=memory --since 7d")?;
     ensure!(table.contains("shop_web"), "{table}");
 
@@ -147,7 +147,7 @@ fn history_outlives_tasks_and_daemons(cluster: &Cluster) -> Result<()> {
 
     let file = cluster.lab.data_dir("n1").join("history");
     fs::write(&file, vec![0xa5; fs::metadata(&file)?.len().try_into()?])?;
-    eventually("new figures replace the damaged ones", || {
+    eventually("new metrics replace the damaged ones", || {
         let history = read()?;
         ensure!(history["Nodes"][0]["MemoryTotal"].as_f64() > Some(0.0), "{history}");
         Ok(())

@@ -1,7 +1,7 @@
-//! The figures of screens. To read them, a manager asks every node: that takes long if one hangs, and costs much if
+//! The metrics of screens. To read them, a manager asks every node: that takes long if one hangs, and costs much if
 //! there are many.
 //!
-//! So a screen waits only briefly, and otherwise shows the figures that were read before, with their time. The request
+//! So a screen waits only briefly, and otherwise shows the metrics that were read before, with their time. The request
 //! goes on, and the browser fetches the screen again.
 
 use std::collections::VecDeque;
@@ -20,20 +20,20 @@ use tokio::time::{Instant, timeout};
 use crate::error::{Error, required};
 use crate::view::parts::{clock, empty};
 
-/// How long a screen waits for new figures. A small swarm answers in this time.
+/// How long a screen waits for new metrics. A small swarm answers in this time.
 const MAX_WAIT: Duration = Duration::from_millis(50);
 /// Nodes measure every ten seconds.
 const MIN_LIFETIME: Duration = Duration::from_secs(5);
 /// With a hundred nodes, a manager asks them about once a minute.
 const LIFETIME_PER_NODE: Duration = Duration::from_millis(550);
-/// Older figures are shown with their time.
+/// Older metrics are shown with their time.
 const MAX_UNMARKED_SECONDS: i64 = 20;
 /// The most answers that are kept, each with up to some megabytes.
 const MAX_ENTRIES: usize = 32;
 
 /// The newest answer to a query.
 #[derive(Clone, Default)]
-pub(crate) struct Figures {
+pub(crate) struct Metrics {
     answer: Option<Arc<CachedHistory>>,
     is_loading: bool,
 }
@@ -44,36 +44,36 @@ struct CachedHistory {
     valid_until: Instant,
 }
 
-impl Figures {
+impl Metrics {
     pub(crate) fn history(&self) -> Option<&History> {
         self.answer.as_ref()?.history.as_ref().ok()
     }
 
-    /// Says why figures are missing or old. Each screen with figures needs it.
+    /// Says why metrics are missing or old. Each screen with metrics needs it.
     pub(crate) fn remarks(&self) -> Markup {
         html! {
             @if self.is_loading { span data-loading hidden {} }
             @if let Some(answer) = &self.answer { @match &answer.history {
-                Err(error) => p.faint.more { "Figures are not shown: " (error.text()) },
+                Err(error) => p.faint.more { "Metrics are not shown: " (error.text()) },
                 Ok(history) => {
                     @if let [first, others @ ..] = history.missing.as_slice() { p.faint.more {
-                        "The figures are incomplete: " (first.trim_end_matches('.')) "."
+                        "The metrics are incomplete: " (first.trim_end_matches('.')) "."
                         @if !others.is_empty() { " Other nodes are missing as well." }
                     } }
                     @if Timestamp::now().duration_since(answer.read_at).as_secs() > MAX_UNMARKED_SECONDS {
-                        p.faint.more { "The figures are from " (clock(answer.read_at)) "." }
+                        p.faint.more { "The metrics are from " (clock(answer.read_at)) "." }
                     }
                 }
             } }
         }
     }
 
-    /// A section that has nothing but figures.
+    /// A section that has nothing but metrics.
     pub(crate) fn charts(&self, draw: impl FnOnce(&History) -> Markup) -> Markup {
         html! {
             (self.remarks())
             @if let Some(history) = self.history() { (draw(history)) }
-            @else if self.is_loading { (empty("The nodes are asked for their figures.", "")) }
+            @else if self.is_loading { (empty("Loading metrics…", "")) }
         }
     }
 
@@ -82,60 +82,60 @@ impl Figures {
     }
 }
 
-/// Reads figures with the rights of one caller.
+/// Reads metrics with the rights of one caller.
 #[derive(Clone)]
-pub(crate) struct FigureSource {
+pub(crate) struct MetricsSource {
     pub(crate) client: Client,
-    /// The digest of the caller's token. `None`: the page has only one caller.
+    /// The digest of the caller's token. `None`: the dashboard has only one caller.
     pub(crate) caller: Option<String>,
-    pub(crate) cache: Arc<FigureCache>,
+    pub(crate) cache: Arc<MetricsCache>,
 }
 
-impl FigureSource {
-    pub(crate) async fn get(&self, query: HistoryQuery) -> Figures {
-        let mut figures = self.cache.request(self, query);
-        // Ignored: the figures say that they are still loading.
-        let _ = timeout(MAX_WAIT, figures.wait_for(|figures| !figures.is_loading)).await;
-        figures.borrow().clone()
+impl MetricsSource {
+    pub(crate) async fn get(&self, query: HistoryQuery) -> Metrics {
+        let mut metrics = self.cache.request(self, query);
+        // Ignored: the metrics say that they are still loading.
+        let _ = timeout(MAX_WAIT, metrics.wait_for(|metrics| !metrics.is_loading)).await;
+        metrics.borrow().clone()
     }
 }
 
 /// The answers for all callers, the most recently used first.
 #[derive(Default)]
-pub(crate) struct FigureCache(Mutex<VecDeque<CachedFigures>>);
+pub(crate) struct MetricsCache(Mutex<VecDeque<CachedMetrics>>);
 
-struct CachedFigures {
+struct CachedMetrics {
     key: (Option<String>, HistoryQuery),
-    figures: watch::Sender<Figures>,
+    metrics: watch::Sender<Metrics>,
     /// The last request. It ends with the entry.
     request: JoinSet<()>,
 }
 
-impl FigureCache {
+impl MetricsCache {
     /// Starts a request unless one is running, or the last answer is still valid.
-    fn request(&self, source: &FigureSource, query: HistoryQuery) -> watch::Receiver<Figures> {
+    fn request(&self, source: &MetricsSource, query: HistoryQuery) -> watch::Receiver<Metrics> {
         let (mut entries, key) = (self.0.lock(), (source.caller.clone(), query));
         let known = entries.iter().position(|entry| entry.key == key).and_then(|index| entries.remove(index));
         let mut entry =
-            known.unwrap_or_else(|| CachedFigures { key, figures: watch::Sender::default(), request: JoinSet::new() });
-        if entry.figures.borrow().is_due() {
-            entry.figures.send_modify(|figures| figures.is_loading = true);
+            known.unwrap_or_else(|| CachedMetrics { key, metrics: watch::Sender::default(), request: JoinSet::new() });
+        if entry.metrics.borrow().is_due() {
+            entry.metrics.send_modify(|metrics| metrics.is_loading = true);
             entry.request = JoinSet::new();
-            entry.request.spawn(read(source.client.clone(), entry.key.1.clone(), entry.figures.clone()));
+            entry.request.spawn(read(source.client.clone(), entry.key.1.clone(), entry.metrics.clone()));
         }
-        let figures = entry.figures.subscribe();
+        let metrics = entry.metrics.subscribe();
         entries.push_front(entry);
         entries.truncate(MAX_ENTRIES);
-        figures
+        metrics
     }
 }
 
-async fn read(client: Client, query: HistoryQuery, figures: watch::Sender<Figures>) {
+async fn read(client: Client, query: HistoryQuery, metrics: watch::Sender<Metrics>) {
     let read_at = Timestamp::now();
     let history = required(client.system().history(&query)).await;
     let nodes = history.as_ref().map_or(0, |history| history.nodes.len() as u32);
     let valid_until = Instant::now() + MIN_LIFETIME.max(LIFETIME_PER_NODE * nodes);
-    figures.send_replace(Figures {
+    metrics.send_replace(Metrics {
         answer: Some(Arc::new(CachedHistory { history, read_at, valid_until })),
         is_loading: false,
     });

@@ -1,4 +1,4 @@
-//! `/program`: the program of a node's daemon.
+//! `/program`: the binary of a node's daemon.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,14 +6,14 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// A program's version and the versions of the formats that it knows. `skep --version` prints them after the program's
+/// A binary's version and the versions of the formats that it knows. `skep --version` prints them after the binary's
 /// name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct ProgramVersion {
+pub struct BinaryVersion {
     /// Version of the release.
     pub version: String,
-    /// The commit from which the program was built. Empty: not known.
+    /// The commit from which the binary was built. Empty: not known.
     pub commit: String,
     /// Version of the messages between nodes, and of the objects that managers replicate.
     pub wire_version: u32,
@@ -21,17 +21,17 @@ pub struct ProgramVersion {
     pub disk_version: u32,
 }
 
-impl fmt::Display for ProgramVersion {
+impl fmt::Display for BinaryVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let commit = if self.commit.is_empty() { String::new() } else { format!("commit {}, ", self.commit) };
         write!(f, "{} ({commit}wire {}, disk {})", self.version, self.wire_version, self.disk_version)
     }
 }
 
-impl FromStr for ProgramVersion {
+impl FromStr for BinaryVersion {
     type Err = InvalidVersion;
 
-    /// Parses the output of `skep --version`. Older programs print only the version of the release.
+    /// Parses the output of `skep --version`. Older versions print only the version of the release.
     fn from_str(text: &str) -> Result<Self, InvalidVersion> {
         let invalid = || InvalidVersion(text.chars().take(100).collect());
         let text = text.trim().strip_prefix("skep ").ok_or_else(invalid)?;
@@ -51,17 +51,17 @@ impl FromStr for ProgramVersion {
 
 /// The start of a text that is not the output of `skep --version`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not the version of a skep program")]
+#[error("{0:?} is not the version of a skep binary")]
 pub struct InvalidVersion(String);
 
-/// The program that the node's daemon runs.
+/// The binary that the node's daemon runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct ProgramFacts {
-    /// The versions of the program and of its formats.
+pub struct BinaryFacts {
+    /// The versions of the binary and of its formats.
     #[serde(flatten)]
-    pub version: ProgramVersion,
-    /// The digest of the program file, `sha256:…`.
+    pub version: BinaryVersion,
+    /// The digest of the binary file, `sha256:…`.
     pub digest: String,
     /// Architecture of the node, as `uname -m` prints it.
     pub architecture: String,
@@ -69,7 +69,7 @@ pub struct ProgramFacts {
     pub path: String,
     /// The file belongs to a Debian package.
     pub packaged: bool,
-    /// The settings of the node do not allow others to replace its program.
+    /// The settings of the node do not allow others to replace its binary.
     pub refuses: bool,
     /// The node has a session with a manager.
     pub connected: bool,
@@ -91,17 +91,17 @@ pub struct ManagerFacts {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ReplaceQuery {
-    /// The digest of the new program file, `sha256:…`.
+    /// The digest of the new binary file, `sha256:…`.
     pub digest: String,
 }
 
 #[cfg(test)]
 mod tests {
-    use super::ProgramVersion;
+    use super::BinaryVersion;
 
     #[test]
     fn the_text_of_a_version_is_parsed_again() {
-        let version = |commit: &str, wire_version, disk_version| ProgramVersion {
+        let version = |commit: &str, wire_version, disk_version| BinaryVersion {
             version: "0.2.0".to_owned(),
             commit: commit.to_owned(),
             wire_version,
@@ -114,7 +114,7 @@ mod tests {
             ("Docker version 28.5.2, build ecc6942", None),
             ("", None),
         ] {
-            let found = text.parse::<ProgramVersion>().ok();
+            let found = text.parse::<BinaryVersion>().ok();
             assert_eq!(found, expected, "{text}");
             let shown = found.map(|found| format!("skep {found}"));
             assert!(shown.is_none_or(|shown| shown == text.trim() || text == "skep 0.2.0"), "{text}");

@@ -1,27 +1,27 @@
-//! The program that the daemon of a node runs.
+//! The binary that the daemon of a node runs.
 
 use std::io;
 
 use bytes::Bytes;
 use futures::Stream;
-use skep_model::program::{ProgramFacts, ReplaceQuery};
+use skep_model::binary::{BinaryFacts, ReplaceQuery};
 
 use crate::{Client, Filters, Result};
 
-/// The calls for the program of one node.
+/// The calls for the binary of one node.
 #[derive(Debug, Clone, Copy)]
-pub struct Program<'a> {
+pub struct Binary<'a> {
     pub(crate) client: &'a Client,
     pub(crate) node: Option<&'a str>,
 }
 
-impl Program<'_> {
-    /// Describes the program. "Not found" means that it is too old to be replaced.
-    pub async fn get(self) -> Result<ProgramFacts> {
+impl Binary<'_> {
+    /// Describes the binary. "Not found" means that it is too old to be replaced.
+    pub async fn get(self) -> Result<BinaryFacts> {
         self.client.get("/program").filters(&Filters::of_node(self.node)).json().await
     }
 
-    /// Replaces the program by `content`, which has this digest. The daemon restarts, possibly before its response
+    /// Replaces the binary by `content`, which has this digest. The daemon restarts, possibly before its response
     /// arrives.
     pub async fn replace(
         self,

@@ -1,4 +1,4 @@
-//! `/metrics` and `/history`: the figures of this node. Only Skep has these requests.
+//! `/metrics` and `/history`: the metrics of this node. Only Skep has these requests.
 
 use std::sync::Arc;
 
@@ -11,33 +11,33 @@ use skep_model::history::{History, HistoryQuery};
 use skep_proto::time::UnixTime;
 
 use crate::ApiError;
-use crate::facilities::{ManagerMetrics, NodeFacts, NodeInfo};
+use crate::backends::{ManagerMetricsSource, NodeFacts, NodeInfo};
 use crate::protocol::clock;
 
-/// The sources of the figures.
+/// The sources of the metrics.
 #[derive(Clone)]
-pub struct Figures {
+pub struct MetricsState {
     /// Measures the machine, the containers and the network.
     pub meter: Meter,
     /// Names the node.
     pub node: Arc<dyn NodeInfo>,
     /// Adds what a manager knows.
-    pub manager: Arc<dyn ManagerMetrics>,
+    pub manager: Arc<dyn ManagerMetricsSource>,
 }
 
-impl std::fmt::Debug for Figures {
+impl std::fmt::Debug for MetricsState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Figures").field("meter", &self.meter).finish_non_exhaustive()
+        f.debug_struct("MetricsState").field("meter", &self.meter).finish_non_exhaustive()
     }
 }
 
-/// Reads the current figures of this node for Prometheus. A manager adds those of the swarm.
+/// Reads the current metrics of this node for Prometheus. A manager adds those of the swarm.
 #[cfg_attr(test, utoipa::path(
     get, path = "/metrics", operation_id = "Metrics",
     responses((status = 200, description = "Prometheus's text format.", body = String, content_type = "text/plain")),
 ))]
-pub(crate) async fn metrics(State(figures): State<Figures>) -> Result<Response, ApiError> {
-    let NodeFacts { engine_id, hostname, software, swarm, .. } = figures.node.facts().await;
+pub(crate) async fn metrics(State(metrics): State<MetricsState>) -> Result<Response, ApiError> {
+    let NodeFacts { engine_id, hostname, software, swarm, .. } = metrics.node.facts().await;
     let node = NodeIdentity {
         node_id: swarm.node_id.to_string(),
         certificate_expiry: swarm.certificate_expiry,
@@ -47,7 +47,7 @@ pub(crate) async fn metrics(State(figures): State<Figures>) -> Result<Response, 
         commit: software.commit,
         operating_system: software.operating_system,
     };
-    let text = figures.meter.prometheus(node, figures.manager.read().await).await.map_err(unavailable)?;
+    let text = metrics.meter.prometheus(node, metrics.manager.read().await).await.map_err(unavailable)?;
     Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response())
 }
 
@@ -57,13 +57,13 @@ pub(crate) async fn metrics(State(figures): State<Figures>) -> Result<Response, 
     params(HistoryQuery),
     responses((status = 200, description = "The averages of equal periods.", body = History)),
 ))]
-pub(crate) async fn history(State(figures): State<Figures>, uri: Uri) -> Result<Json<History>, ApiError> {
+pub(crate) async fn history(State(metrics): State<MetricsState>, uri: Uri) -> Result<Json<History>, ApiError> {
     let (query, window) = selection(&uri)?;
-    let NodeFacts { hostname, swarm, .. } = figures.node.facts().await;
+    let NodeFacts { hostname, swarm, .. } = metrics.node.facts().await;
     if ![&hostname, swarm.node_id.as_str(), ""].contains(&query.node.as_str()) {
         return Err(ApiError::only_managers_forward());
     }
-    let mut history = figures.meter.history(window, query.service).await.map_err(unavailable)?;
+    let mut history = metrics.meter.history(window, query.service).await.map_err(unavailable)?;
     for node in &mut history.nodes {
         (node.id, node.name) = (swarm.node_id.to_string(), hostname.clone());
     }

@@ -1,23 +1,23 @@
-//! The load that visitors cause, and its measurement for autoscaling.
+//! The load that clients cause, and its measurement for autoscaling.
 
 use std::collections::BTreeMap;
 
-use skep_plan::autoscaling::{HISTORY, PERIOD, PeriodFigures, ServiceLoad};
 use skep_proto::time::UnixTime;
+use skep_domain::autoscaling::{HISTORY, PERIOD, PeriodMetrics, ServiceLoad};
 
 use super::{NodeMachine, TaskProcess};
 use crate::managers::Managers;
 
 #[derive(Default)]
-pub(crate) struct Visitors {
+pub(crate) struct Clients {
     /// Percent of one CPU, by the name of the service.
     pub(crate) load: BTreeMap<String, f64>,
     pub(super) period_end: UnixTime,
-    periods: Vec<PeriodFigures>,
+    periods: Vec<PeriodMetrics>,
 }
 
-impl Visitors {
-    /// Gives the leader the figures at the end of each period.
+impl Clients {
+    /// Gives the leader the metrics at the end of each period.
     pub(super) fn measure(
         &mut self,
         machines: &BTreeMap<String, NodeMachine>,
@@ -28,7 +28,7 @@ impl Visitors {
         if self.load.is_empty() || now < self.period_end {
             return;
         }
-        let mut period = PeriodFigures { start: now - PERIOD, ..PeriodFigures::default() };
+        let mut period = PeriodMetrics { start: now - PERIOD, ..PeriodMetrics::default() };
         for machine in machines.values().filter(|machine| machine.is_connected()) {
             period.nodes.insert(machine.name.clone().into());
             for service in machine.pids().map(|pid| &processes[pid].workload.service) {

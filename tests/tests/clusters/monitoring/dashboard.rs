@@ -1,10 +1,10 @@
-//! Chromium uses the web page of a cluster. The steps are in `web/browser/flows.mjs`.
+//! Chromium uses the dashboard of a cluster. The steps are in `web/browser/flows.mjs`.
 
 use std::process::Command;
 
 use anyhow::{Result, ensure};
 use skep_lab::layout::OUTSIDE;
-use skep_tests::{Cluster, program};
+use skep_tests::{Cluster, artifact};
 
 const FLOWS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/browser/flows.mjs");
 
@@ -15,12 +15,12 @@ fn a_person_watches_and_changes_a_cluster_in_a_browser() -> Result<()> {
         println!("UNTESTED: chromium is not on the PATH: `make setup-test` installs it on Debian");
         return Ok(());
     }
-    let cluster = Cluster::up("page", 3, 3)?;
+    let cluster = Cluster::up("dashboard", 3, 3)?;
     cluster.load_shell("n1")?;
     // Only the network is that of the lab, because the script also kills a node.
     let network = format!("--net=/proc/{}/ns/net", cluster.lab.init(OUTSIDE)?.pid);
     let output =
-        Command::new("nsenter").args([&network, "node", FLOWS]).arg(program("skep")?).arg(cluster.name()).output()?;
+        Command::new("nsenter").args([&network, "node", FLOWS]).arg(artifact("skep")?).arg(cluster.name()).output()?;
     println!("{}", String::from_utf8_lossy(&output.stdout));
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     cluster.down()

@@ -4,9 +4,9 @@
 const $ = (selector, root = document) => root.querySelector(selector);
 
 const skep = (() => {
-  // Figures and ages change without an event.
+  // Metrics and ages change without an event.
   const REFRESH_MS = 10_000;
-  // The nodes have not sent their figures yet.
+  // The nodes have not sent their metrics yet.
   const LOADING_MS = 500;
   const PAUSE_MS = 300;
   const RETRY_MS = 2000;
@@ -97,7 +97,7 @@ const skep = (() => {
     const response = await load();
     if (!response) return;
     const next = parse(await response.text());
-    if (response.status >= 500) return report("screen", `${$("[role=alert]", next)?.textContent ?? "No answer"}.`);
+    if (response.status >= 500) return report("screen", `${$("[role=alert]", next)?.textContent ?? "No response"}.`);
     localiseTimes(next);
     document.title = next.title;
     // What the user types or has selected stays.
@@ -247,7 +247,7 @@ const skep = (() => {
     const [{ start, step, values }, box] = [plot.parentNode.dataset, plot.getBoundingClientRect()];
     const all = values.split("|");
     const index = Math.round(((event.clientX - box.left) / box.width) * (all.length - 1));
-    reading.textContent = `${clock(new Date((Number(start) + index * step) * 1000))} · ${all[index] || "no figure"}`;
+    reading.textContent = `${clock(new Date((Number(start) + index * step) * 1000))} · ${all[index] || "no data"}`;
     Object.assign(pointer.style, { top: `${box.top}px`, left: `${event.clientX}px` });
   });
 

@@ -1,7 +1,7 @@
-//! `POST /page`: serves the web page under a host name.
+//! `POST /page`: serves the dashboard under a host name.
 //!
-//! The page is an ordinary service, so it gets certificates, conditions and limits like any other, and what faces the
-//! internet is no part of a manager. Its image is empty: the node gives it its own program.
+//! The dashboard is an ordinary service, so it gets certificates, conditions and limits like any other, and what
+//! faces the internet is no part of a manager. Its image is empty: the node gives it its own binary.
 
 use axum::Json;
 use axum::extract::State;
@@ -9,10 +9,10 @@ use http::HeaderMap;
 use serde_json::json;
 use skep_common::Hinted;
 use skep_common::labels::{
-    HTTP, HTTP_PORT, HostName, PROGRAM, PROGRAM_PATH, SOCKET, SOCKET_PATH, SOCKET_STACKS, Value as _,
+    HTTP, HTTP_PORT, HostName, PROGRAM, BINARY_PATH, SOCKET, SOCKET_PATH, SOCKET_STACKS, Value as _,
 };
 use skep_image::{Limits, Loaded, Platform};
-use skep_model::routes::{PageRequest, PageService};
+use skep_model::routes::{DashboardRequest, DashboardService};
 use skep_proto::v1::{self, ImageNaming};
 
 use super::image::{self, NameLookup};
@@ -24,17 +24,17 @@ use crate::{ApiError, Images, Swarm, convert};
 const NAME: &str = "skep-page";
 const PORT: u16 = 8080;
 
-/// Creates the service `skep-page`, which serves the web page under a host name. If it exists, it gets this name and
+/// Creates the service `skep-page`, which serves the dashboard under a host name. If it exists, it gets this name and
 /// new tasks.
 #[cfg_attr(test, utoipa::path(
-    post, path = "/page", operation_id = "PagePublish", request_body = PageRequest,
-    responses((status = 200, description = "The service is stored. Its progress tells when the page answers.", body = PageService)),
+    post, path = "/page", operation_id = "DashboardPublish", request_body = DashboardRequest,
+    responses((status = 200, description = "The service is stored. Its progress tells when the dashboard answers.", body = DashboardService)),
 ))]
 pub(crate) async fn publish(
     swarm: Swarm,
     State(images): State<Images>,
-    JsonBody(PageRequest { host }): JsonBody<PageRequest>,
-) -> Result<Json<PageService>, ApiError> {
+    JsonBody(DashboardRequest { host }): JsonBody<DashboardRequest>,
+) -> Result<Json<DashboardService>, ApiError> {
     let host =
         HostName::parse(&host).map_err(|why| ApiError::bad_request(format!("invalid host name {host:?}: {why}")))?;
     let control = swarm.control().await?;
@@ -43,12 +43,12 @@ pub(crate) async fn publish(
         let request =
             v1::CreateServiceRequest { spec: Some(new_spec(&swarm, &images, &host).await?), id: skep_proto::id::new() };
         let id = control.create_service(swarm.authored_call(request)).await?.into_inner().id;
-        return Ok(Json(PageService { id, revision: 1 }));
+        return Ok(Json(DashboardService { id, revision: 1 }));
     };
     let mut spec = service.spec().clone();
     let task = spec.task.get_or_insert_default();
     if !task.container.as_ref().is_some_and(|container| PROGRAM.read(&container.labels)) {
-        let text = Hinted::new(format!("service {NAME} exists, and is not the page"), "remove that service");
+        let text = Hinted::new(format!("service {NAME} exists, and is not the dashboard"), "remove that service");
         return Err(ApiError::bad_request(text));
     }
     task.force_update += 1;
@@ -56,7 +56,7 @@ pub(crate) async fn publish(
     let (reference, version) = (service.id.clone(), service.meta().client_version());
     let request = v1::UpdateServiceRequest { reference, version, spec: Some(spec), rollback: false, revision: 0 };
     let updated = control.update_service(swarm.authored_call(request)).await?.into_inner();
-    Ok(Json(PageService { id: service.id, revision: updated.revision + 1 }))
+    Ok(Json(DashboardService { id: service.id, revision: updated.revision + 1 }))
 }
 
 async fn new_spec(swarm: &Swarm, images: &Images, host: &HostName) -> Result<v1::ServiceSpec, ApiError> {
@@ -69,12 +69,12 @@ async fn new_spec(swarm: &Swarm, images: &Images, host: &HostName) -> Result<v1:
     let (socket, listen) = (format!("unix://{SOCKET_PATH}"), format!("0.0.0.0:{PORT}"));
     let spec = json!({
         "Name": NAME,
-        // Each request of the page has the token of its user. The socket itself sees a stack that does not exist.
+        // Each request of the dashboard has the token of its user. The socket itself sees a stack that does not exist.
         "Labels": {HTTP.name: host.to_string(), HTTP_PORT.name: PORT.to_string(), SOCKET.name: "view", SOCKET_STACKS.name: NAME},
         "TaskTemplate": {
             "ContainerSpec": {
                 "Image": NAME,
-                "Command": [PROGRAM_PATH, "--host", socket, "ui", "--hosted", "--listen", listen],
+                "Command": [BINARY_PATH, "--host", socket, "ui", "--hosted", "--listen", listen],
                 "Labels": {PROGRAM.name: "true"},
                 "User": "65532:65532",
                 "ReadOnly": true,

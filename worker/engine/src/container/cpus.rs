@@ -1,4 +1,4 @@
-//! Which processors and memory nodes this machine has, and whether a container may ask for them.
+//! Which CPUs and memory nodes this machine has, and whether a container may ask for them.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use skep_proto::v1::FineLimits;
 
 use crate::error::{Error, Result};
 
-/// Where the kernel lists processors and memory nodes. Kernels without NUMA support lack the second file.
+/// Where the kernel lists CPUs and memory nodes. Kernels without NUMA support lack the second file.
 const ONLINE: [&str; 2] = ["/sys/devices/system/cpu/online", "/sys/devices/system/node/online"];
 
-/// Refuses more processor time than the node has.
+/// Refuses more CPU time than the node has.
 pub(super) fn check_share(nano_cpus: i64) -> Result<()> {
     let all = std::thread::available_parallelism().map_or(i64::MAX, |n| i64::try_from(n.get()).unwrap_or(i64::MAX));
     if nano_cpus <= all.saturating_mul(skep_proto::ONE_CPU) {
@@ -19,10 +19,10 @@ pub(super) fn check_share(nano_cpus: i64) -> Result<()> {
     Err(Error::Invalid(format!("Range of CPUs is from 0.01 to {all}.00, as there are only {all} CPUs available")))
 }
 
-/// Refuses processors and memory nodes that the machine lacks.
+/// Refuses CPUs and memory nodes that the machine lacks.
 pub(super) fn check_sets(wanted: &FineLimits) -> Result<()> {
-    let [processors, memory] = ONLINE.map(|path| std::fs::read_to_string(path).unwrap_or_else(|_| "0".to_owned()));
-    check_set("CPUs", &wanted.cpuset_cpus, processors.trim())?;
+    let [cpus, memory] = ONLINE.map(|path| std::fs::read_to_string(path).unwrap_or_else(|_| "0".to_owned()));
+    check_set("CPUs", &wanted.cpuset_cpus, cpus.trim())?;
     check_set("memory nodes", &wanted.cpuset_mems, memory.trim())
 }
 
