@@ -88,7 +88,7 @@ pub(crate) fn compare() -> Result<()> {
 
 /// Runs one group after the other. Docker Swarm runs only the scenarios that are compared.
 fn measure(engine: Engine, groups: &[Group]) -> Result<Vec<(Scenario, Measurement)>> {
-    on_stage_with(program, engine, 1, |contestant| {
+    on_stage_with(artifact, engine, 1, |contestant| {
         let contestant = &*contestant;
         [GUNICORN, PHP].into_iter().try_for_each(|application| import(contestant, application))?;
         if engine != Engine::Skep {
