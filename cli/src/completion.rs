@@ -104,7 +104,7 @@ async fn names(client: &Client, kind: Kind) -> Result<Vec<String>> {
     Ok(match kind {
         Kind::Service => services.await?.iter().map(|service| service.spec.name().to_owned()).collect(),
         Kind::Scale => services.await?.iter().map(|service| format!("{}=", service.spec.name())).collect(),
-        Kind::Stack => services.await?.into_iter().filter_map(|it| it.spec.labels?.remove(NAMESPACE_LABEL)).collect(),
+        Kind::Stack => services.await?.into_iter().filter_map(|service| service.spec.labels?.remove(NAMESPACE_LABEL)).collect(),
         Kind::Volume => volumes.await?.volumes.into_iter().map(|volume| volume.name).collect(),
         Kind::VolumeMount => volumes.await?.volumes.into_iter().map(|volume| volume.name + ":").collect(),
         Kind::Node => client.nodes().list(&all).await?.iter().map(|node| node.hostname().to_owned()).collect(),
@@ -120,7 +120,7 @@ mod tests {
         let skep = with_names(command_line::definition(), "");
         for (path, id) in [("run", "volume"), ("container create", "volume"), ("volume rm", "volumes")] {
             let command = path.split(' ').try_fold(&skep, Command::find_subcommand);
-            let argument = command.and_then(|command| command.get_arguments().find(|it| it.get_id() == id));
+            let argument = command.and_then(|command| command.get_arguments().find(|argument| argument.get_id() == id));
             assert!(argument.is_some_and(|argument| argument.get::<ArgValueCandidates>().is_some()), "{path}");
         }
     }

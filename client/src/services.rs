@@ -81,10 +81,7 @@ impl<'a> Services<'a> {
 
     /// The last specs of a service, the newest first.
     pub async fn history(self, service: &str) -> Result<Vec<Revision>> {
-        let mut revisions: Vec<Revision> = self.0.get(format!("{}/history", path(service))).json().await?;
-        // Earlier versions send no names.
-        revisions.iter_mut().filter(|it| it.name.is_empty()).for_each(|it| it.name = it.revision.to_string());
-        Ok(revisions)
+        self.0.get(format!("{}/history", path(service))).json().await
     }
 
     /// The last steps of a service's autoscaling, the newest first.

@@ -14,8 +14,8 @@ pub const SYSLOG_PORT: u16 = 514;
 pub const GELF_PORT: u16 = 12201;
 /// Port of Fluentd and Fluent Bit.
 pub const FLUENTD_PORT: u16 = 24224;
-/// Syslog facilities in the order of their numbers.
-const FACILITIES: [&str; 24] = [
+/// The name of each syslog facility, in the order of their numbers.
+const FACILITY_NAMES: [&str; 24] = [
     "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv", "ftp", "ntp",
     "audit", "alert", "clock", "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7",
 ];
@@ -81,8 +81,8 @@ fn host(target: &str, port: u16) -> Option<(String, u16)> {
 
 /// Parses a facility by name or number. Returns its number.
 pub fn facility(text: &str) -> Option<u8> {
-    let position = FACILITIES.iter().position(|name| *name == text).and_then(|number| u8::try_from(number).ok());
-    position.or_else(|| text.parse().ok().filter(|number| usize::from(*number) < FACILITIES.len()))
+    let position = FACILITY_NAMES.iter().position(|name| *name == text).and_then(|number| u8::try_from(number).ok());
+    position.or_else(|| text.parse().ok().filter(|number| usize::from(*number) < FACILITY_NAMES.len()))
 }
 
 /// Whether the value of an option for the server is valid. `None` if the driver does not have the option.
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_and_facilities() {
+    fn addresses_and_facility_names() {
         let syslog = |text| server(text, SYSLOG_PORT);
         let tcp = |host: &str, port| Some(Server::Tcp(host.to_owned(), port));
         assert_eq!(syslog("unix:///dev/log"), Some(Server::Unix("/dev/log".into())));

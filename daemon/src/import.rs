@@ -7,15 +7,15 @@ use std::time::SystemTime;
 
 use serde_json::Value;
 use skep_api::ApiError;
-use skep_api::facilities::{Import, ObjectKind, Refused};
+use skep_api::backends::{Import, ObjectKind, Refused};
 use skep_manager::ca::RootCa;
-use skep_plan::validate;
 use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::v1::{
     Action, Availability, Command, Config, Network, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role,
     Secret, Service, ServiceSpec, object,
 };
 use skep_state::State;
+use skep_admission::validate;
 
 use crate::addresses;
 use crate::data_dir::swarm_record;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
 use skep_budget::Budget;
-use skep_build::{Dockerfile, Event, Excluded, Execution, Facilities, Options, Plan, Printer, Progress, Repository};
+use skep_build::{Dockerfile, Event, Excluded, Execution, BuildBackend, Options, Plan, Printer, Progress, Repository};
 
 #[global_allocator]
 static ALLOCATOR: skep_runtime::Allocator = skep_runtime::Allocator;
@@ -30,7 +30,7 @@ impl Progress for EmptyNode {
     fn event(&self, _: usize, _: Event) {}
 }
 
-impl Facilities for EmptyNode {
+impl BuildBackend for EmptyNode {
     fn merge(&self, _: &[PathBuf], upper: &Path, _: &Path) -> Result<OwnedFd> {
         Ok(std::fs::File::open(upper)?.into())
     }

@@ -1,4 +1,4 @@
-//! Gives a link of the node the floating address for a limited time. The worker calls this while it has the lease.
+//! Gives a link of the node the floating IP for a limited time. The worker calls this while it has the lease.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -30,7 +30,7 @@ pub enum FloatingError {
     Arp(#[from] io::Error),
 }
 
-/// The link of this node for a floating address.
+/// The link of this node for a floating IP.
 #[derive(Debug)]
 pub struct FloatingLink {
     handle: Handle,

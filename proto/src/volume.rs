@@ -5,7 +5,7 @@ use std::path::Path;
 use skep_common::labels::{Failover, Labels, VOLUME_SHARED, VOLUME_STANDBY};
 
 use crate::v1::{
-    ContainerSpec, LocalVolume, Mount, MountType, MovePhase, NodeVolumes, Volume, VolumeKind, VolumeStamp,
+    ContainerSpec, LocalVolume, Mount, MountType, MovePhase, NodeVolumes, Volume, VolumeKind, DataVersion,
 };
 
 /// The volume driver that each node has.
@@ -70,27 +70,27 @@ impl crate::v1::NodeFacts {
 impl NodeVolumes {
     /// The names of the copies that moves have left: on their source, or after a failure on their target.
     pub fn leftovers(&self) -> impl Iterator<Item = &String> {
-        self.kept.keys().chain(&self.incomplete)
+        self.retained.keys().chain(&self.incomplete)
     }
 }
 
-impl VolumeStamp {
-    /// Orders the stamps of one volume by age.
+impl DataVersion {
+    /// Orders the data versions of one volume by age.
     pub fn position(self) -> (u64, u64) {
         (self.epoch, self.generation)
     }
 
-    /// Whether a copy with this stamp has the data of `earlier`, or data that a user has chosen since.
+    /// Whether a copy with this data version has the data of `earlier`, or data that a user has chosen since.
     pub fn continues(self, earlier: Self) -> bool {
         self.epoch > earlier.epoch || self.identity == earlier.identity && self.position() >= earlier.position()
     }
 
-    /// Whether tasks may start on a copy with this stamp.
+    /// Whether tasks may start on a copy with this data version.
     pub fn satisfies(self, expected: Self) -> bool {
         expected.generation == 0 || self.continues(expected)
     }
 
-    /// Whether a copy with this stamp was chosen instead of one with the stamp `other`.
+    /// Whether a copy with this data version was chosen instead of one with the data version `other`.
     pub fn supersedes(self, other: Self) -> bool {
         self.identity == other.identity && self.epoch > other.epoch
     }

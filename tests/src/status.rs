@@ -41,11 +41,11 @@ pub fn findings(lab: &Lab, manager: &str) -> Result<Vec<Finding>> {
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
     let found: Vec<Finding> = conditions
         .iter()
-        .filter(|it| it["Severity"] != "notice")
-        .map(|it| Finding {
-            kind: text(&it["Kind"]),
-            object: text(&it["Object"]["Name"]),
-            message: text(&it["Message"]),
+        .filter(|condition| condition["Severity"] != "notice")
+        .map(|condition| Finding {
+            kind: text(&condition["Kind"]),
+            object: text(&condition["Object"]["Name"]),
+            message: text(&condition["Message"]),
         })
         .collect();
     ensure!(answer["Healthy"] == found.is_empty(), "the summary contradicts the conditions: {answer}");

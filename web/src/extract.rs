@@ -51,6 +51,6 @@ impl Viewer {
     /// Leaves out a request that would be refused. The audit log stores each refusal, and a screen would add one every
     /// ten seconds.
     pub(crate) async fn ask<T>(&self, need: Need, request: impl Future<Output = Result<T>>) -> Result<T> {
-        if self.0.as_ref().is_none_or(|it| need.is_met(&it.rights)) { request.await } else { Err(Error::Lacks(need)) }
+        if self.0.as_ref().is_none_or(|caller| need.is_met(&caller.rights)) { request.await } else { Err(Error::Lacks(need)) }
     }
 }

@@ -97,7 +97,7 @@ pub(crate) async fn follow(
 /// A JSON list of names. The API waits silently for the lines of these nodes. `None`: the manager does not answer.
 async fn absent_nodes(client: &Client) -> Option<String> {
     let conditions = required(client.swarm().health()).await.ok()?.conditions;
-    let names: BTreeSet<_> = conditions.iter().filter(|it| is_away(it)).map(|it| &it.object.name).collect();
+    let names: BTreeSet<_> = conditions.iter().filter(|condition| is_away(condition)).map(|condition| &condition.object.name).collect();
     serde_json::to_string(&names).ok()
 }
 

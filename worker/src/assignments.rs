@@ -11,7 +11,7 @@ use skep_common::labels::TaskSettings;
 use skep_proto::id::{ConfigId, NetworkId, NodeId, OwnedNetworkId, OwnedTaskId, SecretId, ServiceId, TaskId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
-    Assignment, AssignmentChange, AssignmentKind, Config, FloatingAddress, MachineAssignment, NetworkAssignment,
+    Assignment, AssignmentChange, AssignmentKind, Config, FloatingIp, MachineAssignment, NetworkAssignment,
     NetworkChange, NetworkPeer, NodeAssignment, RouterSettings, Secret, ServiceAssignment, Task, TaskAssignment,
 };
 
@@ -213,8 +213,8 @@ impl Assignments {
         self.kinds().any(|kind| matches!(kind, Kind::Site(_)))
     }
 
-    /// `None`: the swarm has no floating address.
-    pub(crate) fn floating(&self) -> Option<&FloatingAddress> {
+    /// `None`: the swarm has no floating IP.
+    pub(crate) fn floating(&self) -> Option<&FloatingIp> {
         self.node()?.floating.as_ref()
     }
 
@@ -256,7 +256,7 @@ impl Assignments {
         })
     }
 
-    /// The nodes of the swarm. Empty on a worker without a task of a token's stack.
+    /// The nodes of the swarm. Empty on a worker without a task of a restricted stack.
     pub(crate) fn machines(&self) -> impl Iterator<Item = &MachineAssignment> {
         self.items.range(Key::new(AssignmentKind::Machine, "")..).map_while(|(_, item)| match &item.kind {
             Some(Kind::Machine(machine)) => Some(machine),

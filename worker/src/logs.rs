@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
+use skep_budget::Account;
 use skep_engine::{ContainerLog, task_container_id};
 use skep_proto::id::TaskId;
 use skep_proto::time::unix_ns;
@@ -57,20 +58,30 @@ impl SubscribedLogs {
     }
 }
 
+/// Compiles the pattern of a search, as its first step.
+async fn compile(options: Option<&LogOptions>) -> io::Result<Option<LinePattern>> {
+    let Some(options) = options.filter(|options| !options.grep.is_empty()) else { return Ok(None) };
+    let (budget, text) = (Account::search_step(&options.account).await?, options.grep.clone());
+    budget.run_blocking(move || LinePattern::new(&text)).await?.map(Some).map_err(io::Error::other)
+}
+
 /// Opens the logs of a subscription. With `history`, also returns since when they are complete. Blocks.
-fn open(runtime: Arc<Runtime>, subscription: LogSubscription) -> io::Result<(TaskLines, Option<LogBeginning>)> {
+fn open(
+    runtime: Arc<Runtime>,
+    subscription: LogSubscription,
+    pattern: Option<LinePattern>,
+) -> io::Result<(TaskLines, Option<LogBeginning>)> {
     let LogSubscription { id: _, task_ids, options, service_id, removed_tasks } = subscription;
     let (options, logs) = (options.unwrap_or_default(), runtime.kept_logs());
-    let pattern = (!options.grep.is_empty()).then(|| LinePattern::new(&options.grep)).transpose();
-    let source = SubscribedLogs { runtime, options, pattern: pattern.map_err(io::Error::other)? };
+    let source = SubscribedLogs { runtime, options, pattern };
     if !source.options.history {
         return Ok((stream::select_all(task_ids.into_iter().map(|id| source.of_task(id, None))).boxed(), None));
     }
     let (existing, removed): (Vec<_>, _) =
-        logs.tasks(&service_id)?.into_iter().partition(|it| task_ids.contains(&it.id));
+        logs.tasks(&service_id)?.into_iter().partition(|task| task_ids.contains(&task.id));
     let existing = stream::select_all(task_ids.into_iter().map(|id| {
         let kept = existing.iter().find(|task| task.id == id).map(|task| task.directory.clone());
-        let kept = kept.or_else(|| logs.of_task(None, &service_id, &id));
+        let kept = kept.or_else(|| logs.of_task(&service_id, &id));
         source.of_task(id, kept)
     }));
     let lines = source.of_removed_tasks(if removed_tasks { removed } else { Vec::new() }).chain(existing);
@@ -112,8 +123,11 @@ async fn feed(
     asked.extend(subscription.removed_tasks.then(String::new));
     let shows_progress = subscription.options.as_ref().is_some_and(|options| options.history && !options.follow);
     let wrap = |batch| PublishLogsRequest { subscription_id: id.clone(), batch: Some(batch) };
-    let opened = spawn_blocking(move || open(runtime, subscription)).await.unwrap_or_else(|error| Err(error.into()));
-    let (mut merged, beginning) = opened.unwrap_or_else(|error| {
+    let opening = async {
+        let pattern = compile(subscription.options.as_ref()).await?;
+        spawn_blocking(move || open(runtime, subscription, pattern)).await?
+    };
+    let (mut merged, beginning) = opening.await.unwrap_or_else(|error: io::Error| {
         let failures = asked.into_iter().map(move |id| (id, Err(io::Error::other(error.to_string()))));
         (stream::iter(failures).boxed(), Some(LogBeginning::default()))
     });

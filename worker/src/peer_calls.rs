@@ -69,7 +69,7 @@ impl Worker {
         self.0.peer_sources.set(node_id, source);
     }
 
-    /// Answers a node that wants the floating address. Returns whether this node promises it the lease.
+    /// Answers a node that wants the floating IP. Returns whether this node promises it the lease.
     ///
     /// # Errors
     /// The caller may not have the address, or its list of voters is outdated.

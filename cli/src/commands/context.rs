@@ -105,9 +105,9 @@ fn ls(args: &ListArgs) -> Result<()> {
     let contexts = contexts::all()?;
     let current = current()?;
     let mut table = Table::new(&contexts);
-    table.column("Name", "NAME", |it| &it.name).essential();
-    table.column("Current", "CURRENT", |it| (it.name == current).then_some("*")).essential().tone(|_| Tone::Good);
-    table.column("Description", "DESCRIPTION", |it| it.description()).low_priority();
-    table.column("DockerEndpoint", "DOCKER ENDPOINT", |it| it.host()).shortens_to(24);
+    table.column("Name", "NAME", |context| &context.name).essential();
+    table.column("Current", "CURRENT", |context| (context.name == current).then_some("*")).essential().tone(|_| Tone::Good);
+    table.column("Description", "DESCRIPTION", |context| context.description()).low_priority();
+    table.column("DockerEndpoint", "DOCKER ENDPOINT", |context| context.host()).shortens_to(24);
     table.print(args)
 }

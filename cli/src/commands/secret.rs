@@ -114,13 +114,13 @@ async fn users_of(client: &Client, kind: ObjectKind, object: &Secret) -> Result<
     for service in client.services().list(&Filters::default()).await? {
         let Some(container) = service.spec.container() else { continue };
         let used = if kind == ObjectKind::Secret {
-            container.secrets.iter().flatten().find(|it| it.secret_name.as_ref() == name).map(|it| &it.secret_id)
+            container.secrets.iter().flatten().find(|secret| secret.secret_name.as_ref() == name).map(|secret| &secret.secret_id)
         } else {
-            container.configs.iter().flatten().find(|it| it.config_name.as_ref() == name).map(|it| &it.config_id)
+            container.configs.iter().flatten().find(|config| config.config_name.as_ref() == name).map(|config| &config.config_id)
         };
         let Some(version) = used else { continue };
         let is_job =
-            service.spec.mode.as_ref().is_some_and(|it| it.replicated_job.is_some() || it.global_job.is_some());
+            service.spec.mode.as_ref().is_some_and(|mode| mode.replicated_job.is_some() || mode.global_job.is_some());
         let has_label = |name| service.spec.label(name).is_some();
         users.push(UsingService {
             id: service.id.clone(),

@@ -137,7 +137,7 @@ fn render(app: &mut App, (width, height): (u16, u16), now: Instant, has_colors: 
 
 fn screen(app: &mut App, size: (u16, u16), now: Instant) -> Result<String> {
     let buffer = render(app, size, now, true)?;
-    let lines = buffer.content.chunks(size.0.into()).map(|line| line.iter().map(|it| it.symbol()).collect::<String>());
+    let lines = buffer.content.chunks(size.0.into()).map(|line| line.iter().map(|cell| cell.symbol()).collect::<String>());
     Ok(lines.map(|line| format!("|{}\n", line.trim_end())).collect())
 }
 
@@ -239,7 +239,7 @@ fn screens_of_a_worker_without_history() -> Result {
 fn only_a_current_report_is_called_healthy() -> Result {
     let report = |current| {
         let totals = json!({"Nodes": 3, "Services": 1, "RunningTasks": 2});
-        from_value(json!({"Healthy": true, "Current": current, "Totals": totals})).map(|it| Update::Health(Ok(it)))
+        from_value(json!({"Healthy": true, "Current": current, "Totals": totals})).map(|report| Update::Health(Ok(report)))
     };
     let now = Instant::now();
     for (update, expected) in [

@@ -70,12 +70,12 @@ pub(crate) struct MachineReading {
 impl MachineReading {
     /// Blocks while the file system of `data_dir` hangs.
     pub(crate) fn read(data_dir: &Path) -> Self {
-        let (cpus, ticks) = KernelStats::current().map(|it| (it.cpu_time.len(), ticks(&it.total))).unwrap_or_default();
-        let memory = |it: Meminfo| [it.mem_total.saturating_sub(it.mem_available.unwrap_or(it.mem_free)), it.mem_total];
+        let (cpus, ticks) = KernelStats::current().map(|stats| (stats.cpu_time.len(), ticks(&stats.total))).unwrap_or_default();
+        let memory = |info: Meminfo| [info.mem_total.saturating_sub(info.mem_available.unwrap_or(info.mem_free)), info.mem_total];
         // As `df` counts: the blocks that are reserved for root are left out.
-        let disk = |it: StatVfs| {
-            let used = it.f_blocks.saturating_sub(it.f_bfree);
-            [used, used.saturating_add(it.f_bavail)].map(|blocks| blocks.saturating_mul(it.f_frsize))
+        let disk = |stats: StatVfs| {
+            let used = stats.f_blocks.saturating_sub(stats.f_bfree);
+            [used, used.saturating_add(stats.f_bavail)].map(|blocks| blocks.saturating_mul(stats.f_frsize))
         };
         Self {
             cpus,

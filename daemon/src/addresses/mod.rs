@@ -113,11 +113,11 @@ pub(crate) fn choose(
     Ok(Addresses { listen, advertise, data_path })
 }
 
-/// The addresses from which other nodes keep the containers of tokens away. Skep's own links are not reachable.
+/// The addresses from which other nodes keep confined containers away. Skep's own links are not reachable.
 pub(crate) fn reported() -> Vec<String> {
     let names = LinkNames::default();
-    let all = interfaces().into_iter().flatten().filter(|it| !names.owns(&it.name) && !is_node_only(it.address));
-    let sorted: BTreeSet<_> = all.map(|it| it.address).collect();
+    let all = interfaces().into_iter().flatten().filter(|interface| !names.owns(&interface.name) && !is_node_only(interface.address));
+    let sorted: BTreeSet<_> = all.map(|interface| interface.address).collect();
     sorted.iter().take(MAX_NODE_ADDRESSES).map(IpAddr::to_string).collect()
 }
 
@@ -244,7 +244,7 @@ pub(crate) fn with_port(address: &str) -> String {
     }
 }
 
-/// All addresses of this machine, without the floating address.
+/// All addresses of this machine, without the floating IP.
 pub(crate) fn interfaces() -> std::io::Result<Vec<Interface>> {
     let own = if_addrs::get_if_addrs()?.into_iter().filter(|i| i.name != skep_worker::netdrv::floating::LABEL);
     Ok(own.map(|i| Interface { address: i.ip(), name: i.name }).collect())
@@ -263,7 +263,7 @@ pub(crate) fn subnets() -> Vec<String> {
     let routes = procfs::net::route().unwrap_or_default();
     let routed = routes.iter().filter_map(|route| subnet(&route.iface, route.destination, route.mask));
     let own: BTreeSet<Ipv4Net> = own.collect();
-    let routed: BTreeSet<Ipv4Net> = routed.filter(|it| it.prefix_len() >= skep_doctor::WIDEST_AVOIDED_ROUTE).collect();
+    let routed: BTreeSet<Ipv4Net> = routed.filter(|subnet| subnet.prefix_len() >= skep_doctor::WIDEST_AVOIDED_ROUTE).collect();
     own.iter().chain(routed.difference(&own)).take(MAX_SUBNETS).map(Ipv4Net::to_string).collect()
 }
 

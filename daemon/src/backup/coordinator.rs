@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
-use skep_api::facilities::{BackupOrder, SwarmRecovery};
+use skep_api::backends::{BackupOrder, SwarmRecovery};
 use skep_api::{Api, ApiError};
 use skep_backup::{Backups, Secrets, SwarmTarget};
 use skep_manager::Manager;
@@ -13,15 +13,15 @@ use skep_model::recovery::{
     SwarmRestoreRequest,
 };
 use skep_model::volume::BackupProgress;
-use skep_plan::swarm_backups::{self, BackupPart};
 use skep_proto::v1::backup_change::Kind;
 use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{BackupChange, BackupSettings};
 use skep_state::State;
 use tokio::sync::watch;
+use skep_domain::volumes::swarm_backups::{BackupPart, self};
 
 use super::requests::swarm_target;
-use crate::facilities::in_process;
+use crate::backends::in_process;
 use crate::node::Node;
 
 /// How long a quorum of managers may take to confirm that the state is current.

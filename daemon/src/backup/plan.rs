@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_api::ApiError;
-use skep_api::facilities::NodeChoices;
+use skep_api::backends::NodeChoices;
 use skep_common::Hinted;
 use skep_manager::backup::Backup;
-use skep_plan::{swarm_backups, validate};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role, Volume, VolumeKind};
 use skep_state::{FindError, State};
+use skep_domain::volumes::swarm_backups;
+use skep_admission::validate;
 
 /// The first manager of a restored swarm.
 #[derive(Debug)]
@@ -107,7 +108,7 @@ pub(crate) fn plan(
     for node in state.nodes().filter(|node| !is_kept(node)) {
         backup.remove_node(node.id()).map_err(invalid)?;
     }
-    backup.take_floating_address(&own.node_id, |id| survey.contains_key(id)).map_err(invalid)?;
+    backup.take_floating_ip(&own.node_id, |id| survey.contains_key(id)).map_err(invalid)?;
     debug_assert_eq!(backup.state.node_count(), kept.len() + 1, "the kept nodes and the new manager remain");
     Ok(RestorePlan { backup, warnings: warnings(&state, own, &predecessors, &kept, survey) })
 }
@@ -143,7 +144,7 @@ fn is_same_machine(state: &State, node: &Node, own: &NewManager) -> bool {
 fn volumes_of<'a>(state: &'a State, node: &Node) -> BTreeSet<&'a str> {
     let stored = state.volumes_of_node(node.id()).filter(|volume| volume.kind() != VolumeKind::Directory);
     // Each machine has those of global services.
-    let stored = stored.filter(|volume| !skep_plan::volumes::is_of_global(volume));
+    let stored = stored.filter(|volume| !skep_domain::volumes::is_of_global(volume));
     let mut volumes: BTreeSet<&str> = stored.map(|volume| volume.name()).collect();
     for service in state.services() {
         let keys = service.volume_nodes.iter().filter(|(_, node_id)| **node_id == node.id);

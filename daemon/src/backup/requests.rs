@@ -6,12 +6,11 @@ use axum::body::Body;
 use futures::TryStreamExt as _;
 use serde::de::DeserializeOwned;
 use skep_api::ApiError;
-use skep_api::facilities::{EngineNode, RepositoryUse};
+use skep_api::backends::{EngineNode, RepositoryUse};
 use skep_backup::{Secrets, SwarmTarget};
 use skep_common::Hinted;
 use skep_common::labels::BackupPlan;
 use skep_model::volume::{BackupMessage, BackupProgress, BackupRequest, BackupRun};
-use skep_plan::{swarm_backups, volumes};
 use skep_proto::id::{OwnedNodeId, VolumeId};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::backup_change::Kind;
@@ -20,8 +19,9 @@ use skep_proto::v1::{BackupChange, BackupResult, BackupSettings, Role, Volume};
 use skep_state::State;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
+use skep_domain::volumes::{self, swarm_backups};
 
-use crate::facilities::in_process;
+use crate::backends::in_process;
 use crate::node::Node;
 
 /// A node reports its progress each second.
@@ -53,7 +53,7 @@ pub(super) fn is_same_target(a: &str, b: &str) -> bool {
     a.trim_end_matches('/') == b.trim_end_matches('/')
 }
 
-/// See [`skep_api::facilities::OtherNodes::complete_backup_request`].
+/// See [`skep_api::backends::OtherNodes::complete_backup_request`].
 pub(crate) async fn complete(
     node: &Node,
     name: &str,
@@ -74,11 +74,11 @@ pub(crate) async fn complete(
         return withhold_password(&state, &id, destination, purpose, request).await.map(|()| None);
     }
     let is_list = purpose == RepositoryUse::List;
-    let mut node_id = destination.filter(|it| !(is_list && it.is_down)).map_or(own_id, |it| it.id.to_string());
+    let mut node_id = destination.filter(|node| !(is_list && node.is_down)).map_or(own_id, |node| node.id.to_string());
     let volume = state.volume(VolumeId::new(&id));
     // Its node may not know yet that it has older data.
     if purpose == RepositoryUse::Backup
-        && volume.as_ref().is_some_and(|it| it.node_id == node_id && volumes::is_unavailable(&state, it))
+        && volume.as_ref().is_some_and(|volume| volume.node_id == node_id && volumes::is_unavailable(&state, volume))
     {
         let message = format!("volume {name} is missing, or its node is down");
         return Err(ApiError::conflict(Hinted::new(message, "\"skep status\" shows your choices")));
@@ -87,14 +87,14 @@ pub(crate) async fn complete(
     let labels = match node_id == member.node_id().as_str() {
         true => node.engine().volumes().find(name).ok().map(|local| local.labels.clone()),
         false => {
-            volumes::copies(&state, name).into_iter().find(|(it, _)| it.id == node_id).map(|(_, it)| it.backup_labels)
+            volumes::copies(&state, name).into_iter().find(|(node, _)| node.id == node_id).map(|(_, copy)| copy.backup_labels)
         }
     };
-    let planned = volume.as_deref().filter(|it| !names_swarm && BackupPlan::has_target(&it.backup_labels));
+    let planned = volume.as_deref().filter(|volume| !names_swarm && BackupPlan::has_target(&volume.backup_labels));
     let known = match (planned, settings) {
         _ if !names_swarm && labels.is_some_and(|labels| BackupPlan::has_target(&labels)) => None,
         // Another copy must not become the newest backup.
-        _ if purpose == RepositoryUse::Backup && volume.as_ref().is_none_or(|it| it.node_id != node_id) => None,
+        _ if purpose == RepositoryUse::Backup && volume.as_ref().is_none_or(|volume| volume.node_id != node_id) => None,
         // Only that node is sure to have the file with the password.
         (Some(volume), _) if is_list && destination.is_none() && !volumes::is_unavailable(&state, volume) => {
             node_id.clone_from(&volume.node_id);
@@ -142,7 +142,7 @@ async fn withhold_password(
         return Ok(());
     }
     let own = swarm_backups::settings(state).and_then(|settings| swarm_target(state, &settings).ok());
-    let worker = destination.filter(|it| state.node(&it.id).is_none_or(|node| node.spec().role() != Role::Manager));
+    let worker = destination.filter(|engine| state.node(&engine.id).is_none_or(|node| node.spec().role() != Role::Manager));
     match worker.filter(|_| own.is_some_and(|own| own.has_same_password(&given))) {
         Some(worker) => Err(ApiError::conflict(Hinted::new(
             format!("worker {} must not get the password of the swarm's backups", worker.name),
@@ -152,7 +152,7 @@ async fn withhold_password(
     }
 }
 
-/// See [`skep_api::facilities::OtherNodes::note_swarm_backup`].
+/// See [`skep_api::backends::OtherNodes::note_swarm_backup`].
 pub(crate) async fn note_backup(node: &Node, volume: String, good_ns: i64, run: BackupRun) -> Result<(), ApiError> {
     let manager = node.manager().ok_or_else(|| ApiError::unavailable("this node is not a manager"))?;
     let round = swarm_backups::stored(&manager.store().view().state).unwrap_or_default().round;

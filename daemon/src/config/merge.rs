@@ -40,7 +40,8 @@ pub(super) struct File {
     balancer: Option<String>,
     manage_firewall: Option<bool>,
     keep_secrets: Option<bool>,
-    floating_address_hook: Option<PathBuf>,
+    #[serde(rename = "floating-address-hook")]
+    floating_ip_hook: Option<PathBuf>,
     default_address_pools: Option<Vec<PoolEntry>>,
     default_network_opts: Option<BTreeMap<String, String>>,
     bip: Option<String>,
@@ -149,7 +150,7 @@ pub(super) fn merge(options: &Options, file: File) -> Result<Config, Error> {
         gateway_subnet: file.gateway_subnet.unwrap_or_else(|| "172.19.0.0/16".into()),
         manage_firewall: file.manage_firewall.unwrap_or(true),
         keep_secrets: file.keep_secrets.unwrap_or(false),
-        floating_address_hook: file.floating_address_hook.filter(|path| !path.as_os_str().is_empty()),
+        floating_ip_hook: file.floating_ip_hook.filter(|path| !path.as_os_str().is_empty()),
         balancing: match file.balancer.as_deref() {
             None | Some("nftables") => Balancing::Nftables,
             Some("ipvs") => Balancing::Ipvs,

@@ -48,7 +48,7 @@ impl ServerCertificates {
         let cluster = manager.store().view().state.cluster().context("the swarm's state is not loaded")?;
         let (root, mut last) = (cluster.root_ca(), self.last.lock());
         if let Some(last) =
-            last.as_ref().filter(|it| it.name == name && it.root_pem == root.certificate_pem && it.at.elapsed() < REUSE)
+            last.as_ref().filter(|last| last.name == name && last.root_pem == root.certificate_pem && last.at.elapsed() < REUSE)
         {
             return Ok(Arc::clone(&last.key));
         }

@@ -77,7 +77,7 @@ impl Dependencies {
             run_dir: config.run_dir.clone(),
             data_dir: config.data_dir.clone(),
             keep_secrets: config.keep_secrets,
-            floating_hook: config.floating_address_hook.clone(),
+            floating_hook: config.floating_ip_hook.clone(),
             disk_probe: self.disk_probe.clone(),
             underlay: Underlay { address, port: VXLAN_PORT, mtu: 0 },
             gateway: config.gateway_subnet.parse().context("gateway-subnet")?,

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use futures::future::BoxFuture;
 use skep_api::ApiError;
-use skep_api::facilities::{Import, Init, Refused};
+use skep_api::backends::{Import, Init, Refused};
 use skep_manager::ca::{self, RootCa};
 use skep_manager::peer::Peer;
 use skep_proto::id::OwnedNodeId;
@@ -51,7 +51,7 @@ impl Node {
             spec: request.spec,
         };
         let root = RootCa::create(SystemTime::now()).map_err(internal)?;
-        for line in skep_plan::validate::cluster_warnings(
+        for line in skep_admission::validate::cluster_warnings(
             &cluster.spec,
             Some(&new_cluster::with_defaults(ClusterSpec::default())),
         ) {

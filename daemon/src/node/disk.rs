@@ -9,7 +9,7 @@ use skep_worker::netdrv;
 use crate::config::Config;
 use crate::data_dir::{ENGINE_ID, swarm_record};
 use crate::identity::{Clock, Identity};
-use skep_api::facilities::{SwarmFacts, SwarmState};
+use skep_api::backends::{SwarmFacts, SwarmState};
 
 /// The settings of encrypted networks; `None` if this node has no TUN devices.
 pub(super) fn encryption(config: &Config) -> Result<Option<netdrv::Encryption>> {

@@ -8,7 +8,7 @@ use std::io;
 use std::pin::Pin;
 
 use futures::{FutureExt, Stream, StreamExt};
-use skep_api::facilities::NodeConnection;
+use skep_api::backends::NodeConnection;
 use skep_manager::ca;
 use skep_manager::peer::require_manager;
 use skep_proto::id::NodeId;

@@ -1,4 +1,4 @@
-//! Passes requests for the lease of the floating address to the worker.
+//! Passes requests for the lease of the floating IP to the worker.
 
 use skep_manager::peer::require_node;
 use skep_proto::v1::floating_leases_server::{FloatingLeases, FloatingLeasesServer};

@@ -22,17 +22,17 @@ use crate::rollout::{self, Rollout};
 use crate::round::draft::Draft;
 
 /// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
-pub(crate) const IMAGE_TIMEOUT: Duration = Duration::from_mins(30);
+pub const IMAGE_TIMEOUT: Duration = Duration::from_mins(30);
 /// How long a task may fail a check that a slow start explains.
 const START_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long a task may answer with errors where its predecessor does not. Other services may still be updated.
 const ERRORS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The error of a task with [`FailedCheck::Memory`].
-pub(crate) const MEMORY_KILL: &str = "task: out of memory: one of its processes was killed";
+pub const MEMORY_KILL: &str = "task: out of memory: one of its processes was killed";
 /// How long a change waits for the reports of a node. A node can stay slow for ever.
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(15);
 /// So many failures in a row are a crash loop. The first ones may only show that a dependency was not ready.
-pub(crate) const CRASH_LOOP: u64 = 3;
+pub const CRASH_LOOP: u64 = 3;
 /// For how long the changes of a node may delay a verification. It could change its description for ever.
 const MAX_REPORT_DELAY: Duration = Duration::from_secs(30);
 
@@ -91,7 +91,7 @@ pub fn is_verified(task: &Task) -> bool {
 }
 
 /// Whether a task does its work now.
-pub(crate) fn serves(task: &Task) -> bool {
+pub fn serves(task: &Task) -> bool {
     task.is_ready() && !(task.has_failed_check() && must_pass_checks(task) && !task.verified)
 }
 
@@ -101,17 +101,17 @@ fn must_pass_checks(task: &Task) -> bool {
 }
 
 /// Whether the stop of a task would take a replica away. Unlike [`serves`], this is false if its node is down.
-pub(crate) fn is_available(state: &State, task: &Task) -> bool {
+pub fn is_available(state: &State, task: &Task) -> bool {
     task.is_ready() && !is_lost(state, task)
 }
 
 /// Whether a task runs, and is ready or has become unhealthy since.
-pub(crate) fn has_been_ready(task: &Task) -> bool {
+pub fn has_been_ready(task: &Task) -> bool {
     task.observed() == TaskState::Running && (!task.status().unready || task.status().unhealthy)
 }
 
 /// When a task has failed a check for too long. `timeout`: the user's own time for a start.
-pub(crate) fn failed_check_deadline(task: &Task, timeout: Option<Duration>) -> UnixTime {
+pub fn failed_check_deadline(task: &Task, timeout: Option<Duration>) -> UnixTime {
     let (failed_check, since) = match task.active_failure_reason() {
         Some(failure_reason) => (failure_reason.failed_check(), UnixTime::from_ns(failure_reason.since_ns)),
         None if task.serving_ns != 0 => (task.reported_failed_check(), task.serving_since()),
@@ -127,7 +127,7 @@ pub(crate) fn failed_check_deadline(task: &Task, timeout: Option<Duration>) -> U
 }
 
 /// Which requests a ready task gets. A failure reason does not change that: only further requests can end it.
-pub(crate) fn traffic_state(task: &Task) -> TrafficState {
+pub fn traffic_state(task: &Task) -> TrafficState {
     match task.http_port {
         Some(_) if task.reported_failed_check() != FailedCheck::None => TrafficState::LastResort,
         Some(_) if task.is_canary && !task.verified => TrafficState::Canary,
@@ -136,18 +136,18 @@ pub(crate) fn traffic_state(task: &Task) -> TrafficState {
 }
 
 /// How many tasks have failed in the slot before this one. A health check may need longer than a short run to fail.
-pub(crate) fn failures_before(task: &Task) -> u64 {
+pub fn failures_before(task: &Task) -> u64 {
     let history = task.history();
     u64::from(history.short_runs).max(if task.replaces().worked { 0 } else { history.restarts })
 }
 
 /// Whether so many tasks have failed before this one that nobody should wait for it.
-pub(crate) fn is_in_crash_loop(task: &Task) -> bool {
+pub fn is_in_crash_loop(task: &Task) -> bool {
     failures_before(task) >= CRASH_LOOP
 }
 
 /// When a change stops waiting for the verification of a task whose node is silent.
-pub(crate) fn silence_deadline(state: &State, service: &Service, task: &Task) -> Option<UnixTime> {
+pub fn silence_deadline(state: &State, service: &Service, task: &Task) -> Option<UnixTime> {
     let is_awaited = !is_verified(task) && state.node_of(task).is_some_and(|node| is_silent(&node));
     is_awaited.then(|| task.meta().updated_at() + rollout::config(service).monitor() + SILENCE_TIMEOUT)
 }
@@ -168,7 +168,7 @@ pub fn stays_unready(state: &State, task: &Task, reported: &TaskStatus) -> bool 
 
 /// Marks the tasks that are due as verified. Those of a service are marked in order, so a round reads one task that has
 /// to wait.
-pub(crate) fn run(draft: &mut Draft<'_>) {
+pub fn run(draft: &mut Draft<'_>) {
     let view = draft.state.clone();
     for (id, tasks) in view.unverified_tasks() {
         let Some(service) = view.service(id) else { continue };
@@ -217,10 +217,10 @@ fn failed_check_in_facts(state: &State, task: &Task) -> Option<(FailedCheck, Str
         return Some((FailedCheck::Memory, MEMORY_KILL.to_owned()));
     }
     let reports =
-        (traffic_state(task) == TrafficState::Canary).then(|| failed_requests(state).filter(|it| it.fault.task_id == task.id))?;
+        (traffic_state(task) == TrafficState::Canary).then(|| failed_requests(state).filter(|report| report.fault.task_id == task.id))?;
     let reports: Vec<_> = reports.collect();
     let credible = are_credible(state, &reports, |node| task.node_id() == Some(node));
-    let worst = reports.iter().filter(|_| credible).max_by_key(|it| FailedCheck::of_status(it.fault.status))?;
+    let worst = reports.iter().filter(|_| credible).max_by_key(|report| FailedCheck::of_status(report.fault.status))?;
     let error = format!("task: requests {} on the new version (they succeed on the current one)", worst.outcome());
     Some((FailedCheck::of_status(worst.fault.status), error))
 }

@@ -173,7 +173,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtySpread) {
     due.extend(dirty.timers.expired(draft.now));
     for id in due.into_iter().filter(|id| view.is_spreading(id)) {
         let (service, before) = (view.service(&id), draft.activity());
-        dirty.timers.set(&id, service.and_then(|it| advance(draft, &view, &it)));
+        dirty.timers.set(&id, service.and_then(|service| advance(draft, &view, &service)));
         if draft.activity() != before {
             dirty.services.keep(id);
         }
@@ -213,7 +213,7 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
 
 /// Whether a service has as many ready tasks as replicas, and no update.
 fn is_complete(view: &State, service: &Service) -> bool {
-    matches!(service.spec().mode, Some(Mode::Replicated(it)) if it.replicas == view.task_totals(service.id()).ready)
+    matches!(service.spec().mode, Some(Mode::Replicated(replicated)) if replicated.replicas == view.task_totals(service.id()).ready)
         && Rollout::of(service) != Rollout::Running
 }
 

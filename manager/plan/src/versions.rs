@@ -2,14 +2,16 @@
 //! to it by their update policy. The former version stays as long as a task, a rollback or a kept revision
 //! of a stack may need it. It gets the name back if all services return to it.
 
-use skep_proto::id::StackId;
+use std::time::Duration;
+
+use skep_proto::id::{StackId, StackRevisionId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Annotations, Config, ConfigSpec, Meta, Secret, SecretSpec, Service, ServiceSpec};
 use skep_state::{Baseline, State};
-
-use crate::round::draft::Draft;
-use crate::stack;
-use crate::validate::{self, Error};
+use skep_domain::round::draft::Draft;
+use skep_domain::services::jobs::runs_once;
+use skep_admission::validate::{Error, self};
+use skep_domain::services;
 
 macro_rules! versions {
     ($($replace:ident, $restore:ident, $object:ident, $spec:ident, $references:ident, $id:ident, $name:ident, $word:literal;)*) => {$(
@@ -33,8 +35,8 @@ macro_rules! versions {
                 // The log refuses the same action, with the same error for the client.
                 let _ = next.apply_action(0, UnixTime::EPOCH, action);
             }
-            let services = state.services().filter(|it| !it.removing && !it.is_hidden());
-            for service in services.filter(|it| !stack::runs_with_deployments(state, it)) {
+            let services = state.services().filter(|service| !service.removing && !service.is_hidden());
+            for service in services.filter(|service| !runs_with_deployments(state, service)) {
                 let (mut spec, mut is_used) = (service.spec().clone(), false);
                 let containers = spec.task.iter_mut().flat_map(|task| &mut task.container);
                 let references = containers.flat_map(|container| &mut container.$references);
@@ -103,20 +105,20 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
     let (view, before) = (draft.state.clone(), draft.activity());
     let difference = dirty.last.take().map(|last| last.until(&view));
     let of_objects =
-        difference.as_ref().is_none_or(|it| !it.services.is_empty() || !it.stacks.is_empty() || it.has_files());
-    let of_tasks = difference.is_some_and(|it| it.has_tasks());
+        difference.as_ref().is_none_or(|difference| !difference.services.is_empty() || !difference.stacks.is_empty() || difference.has_files());
+    let of_tasks = difference.is_some_and(|difference| difference.has_tasks());
     let fate = |draft: &mut Draft<'_>, annotations: &Annotations, id: &str, meta: &Meta, is_used: &dyn Fn() -> bool| {
         if !(of_objects || of_tasks) {
             return Fate::Stays;
         }
-        if stack::keeps_version(&view, annotations, id) || is_used() {
+        if keeps_version(&view, annotations, id) || is_used() {
             // A deployment decides itself which version has the name.
             let stack = annotations.stack().and_then(|name| view.stack(StackId::new(name)));
             let is_deploying = stack.is_some_and(|stack| stack.deploying().is_some());
             return if of_objects && !is_deploying { Fate::MayReturn } else { Fate::Stays };
         }
         // A version that has never had the name is a part of a request whose revision may still follow.
-        let staged_until = meta.created_at() + stack::STAGING_TIME;
+        let staged_until = meta.created_at() + STAGING_TIME;
         if annotations.stack().is_some() && meta.created_ns == meta.updated_ns && draft.now < staged_until {
             draft.wake_at(staged_until);
             return Fate::Stays;
@@ -140,4 +142,23 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
         }
     }
     dirty.last = (draft.activity() == before).then(|| Baseline::of(&view));
+}
+
+/// Whether a kept revision, or the rollback after a failure, needs this version of a secret or config.
+pub(crate) fn keeps_version(state: &State, annotations: &Annotations, id: &str) -> bool {
+    let Some(stack) = annotations.stack().and_then(|name| state.stack(StackId::new(name))) else { return false };
+    let ids = stack.deployments.iter().flat_map(|deployment| &deployment.parts);
+    let mut parts = ids.filter_map(|id| state.stack_revision(StackRevisionId::new(id)));
+    parts.any(|part| part.files.iter().any(|file| file.version_id == id))
+        || stack.work().updated_versions.iter().any(|updated| updated == id)
+}
+
+/// How long the parts of a large request are kept although no revision refers to them. They are stored before the
+/// revision, and a request has 30 s.
+pub const STAGING_TIME: Duration = Duration::from_secs(120);
+
+/// Whether a service is a job that only the deployments of its stack start. A new secret or config must not: after a
+/// rollback, the job is an old migration.
+pub fn runs_with_deployments(state: &State, service: &Service) -> bool {
+    runs_once(service.spec()) && services::stack_of(service).is_some_and(|stack| state.stack(StackId::new(stack)).is_some())
 }

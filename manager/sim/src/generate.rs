@@ -152,13 +152,13 @@ impl Generator {
         let rarity = if allowed.len() <= 5 { 1 } else { 2 + self.below(4) };
         let mut features: Vec<_> = Feature::VARIANTS.iter().copied().filter(|_| self.below(rarity) == 0).collect();
         let need_volumes = [Feature::Moves, Feature::LostVolumes, Feature::Snapshots, Feature::ChangedData];
-        if features.iter().any(|it| need_volumes.contains(it)) {
+        if features.iter().any(|feature| need_volumes.contains(feature)) {
             features.push(Feature::Volumes);
         }
-        features.retain(|it| allowed.contains(it));
+        features.retain(|feature| allowed.contains(feature));
         // If both the managers and a disk lose their memory, nothing can notice that data is missing.
-        if features.iter().any(|it| matches!(it, Feature::LostVolumes | Feature::Snapshots)) {
-            features.retain(|it| *it != Feature::Restores);
+        if features.iter().any(|feature| matches!(feature, Feature::LostVolumes | Feature::Snapshots)) {
+            features.retain(|feature| *feature != Feature::Restores);
         }
         self.features = features;
     }
@@ -221,7 +221,7 @@ impl Generator {
 
     fn stack(&mut self) -> String {
         let services = [vec!["api replicas=COUNT"], self.one_of_each(STACK)].concat();
-        services.iter().map(|it| self.expand(&format!("{it}|{it} IMAGE|{it} IMAGE SETTINGS"))).join(" + ")
+        services.iter().map(|service| self.expand(&format!("{service}|{service} IMAGE|{service} IMAGE SETTINGS"))).join(" + ")
     }
 
     /// One alternative of each enabled template.

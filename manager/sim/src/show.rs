@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use itertools::Itertools as _;
-use skep_plan::conditions::kind_name;
 use skep_proto::v1::{Service, Task};
 use skep_state::State;
+use skep_domain::text::kind_name;
 
 use crate::check::ClusterView;
 use crate::managers;
@@ -18,7 +18,7 @@ pub(crate) struct Trace(BTreeSet<String>);
 impl Trace {
     /// The lines that are new since the last call.
     pub(crate) fn changes(&mut self, state: &State) -> Vec<String> {
-        let tasks = state.tasks().map(|it| format!("task {} {}", it.id, task(state, it)));
+        let tasks = state.tasks().map(|stored| format!("task {} {}", stored.id, task(state, stored)));
         let nodes = state.nodes().map(|node| format!("node {} {:?}", node.id, node.status().state()));
         let updates = state.services().filter_map(|service| {
             let update = service.update_status.as_ref()?;
@@ -27,7 +27,7 @@ impl Trace {
         let volumes = state.volumes().map(|volume| {
             let record = volume.moving.as_ref().or(volume.last_move.as_ref());
             let phase = record.map(|record| format!("{:?} {}", record.phase(), record.error));
-            let standby = volume.standby.as_ref().map(|it| format!(" {it:?}")).unwrap_or_default();
+            let standby = volume.standby.as_ref().map(|standby| format!(" {standby:?}")).unwrap_or_default();
             format!("volume {} on {} {}{standby}", volume.id, volume.node_id, phase.unwrap_or_default())
         });
         let lines = tasks.chain(nodes).chain(updates).chain(volumes).chain(deployments(state)).collect();
@@ -39,16 +39,16 @@ impl Trace {
 pub(crate) fn table(table: Listing, view: ClusterView<'_>) -> Vec<String> {
     let ClusterView { world, state, now } = view;
     let mut lines: Vec<String> = match table {
-        Listing::Tasks => state.tasks().filter(|it| !it.observed().is_terminal()).map(|it| task(state, it)).collect(),
-        Listing::Services => view.services().map(|it| service(view, it)).collect(),
+        Listing::Tasks => state.tasks().filter(|stored| !stored.observed().is_terminal()).map(|stored| task(state, stored)).collect(),
+        Listing::Services => view.services().map(|stored| service(view, stored)).collect(),
         Listing::Volumes => {
-            let copies = world.machines.iter().flat_map(|(node, it)| it.disk.volumes.iter().map(move |it| (node, it)));
-            copies.map(|(node, (name, it))| format!("{name} on {node}: {} writers", it.content.len())).collect()
+            let copies = world.machines.iter().flat_map(|(node, machine)| machine.disk.volumes.iter().map(move |volume| (node, volume)));
+            copies.map(|(node, (name, copy))| format!("{name} on {node}: {} writers", copy.content.len())).collect()
         }
         Listing::Stack => deployments(state).collect(),
         Listing::Status => {
             let conditions = managers::status(state, now);
-            conditions.iter().map(|it| format!("{}: {}", it.subject().name, kind_name(it.kind()))).collect()
+            conditions.iter().map(|condition| format!("{}: {}", condition.subject().name, kind_name(condition.kind()))).collect()
         }
     };
     lines.sort();
@@ -80,5 +80,5 @@ fn service(view: ClusterView<'_>, service: &Service) -> String {
 
 fn deployments(state: &State) -> impl Iterator<Item = String> {
     let all = state.stacks().flat_map(|stack| &stack.deployments);
-    all.map(|it| format!("revision {} {:?} {}", it.number, it.result(), it.failed_service))
+    all.map(|deployment| format!("revision {} {:?} {}", deployment.number, deployment.result(), deployment.failed_service))
 }

@@ -12,10 +12,10 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use skep_common::error_chain;
 use skep_common::labels::HostName;
-use skep_plan::routing::certificates::{self, NewCertificate, OrderFailure, RenewalAdvice};
-use skep_plan::routing::settings;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{AcmeChallenge, CertificateOrder, HostCertificate, Routing};
+use skep_domain::routing::certificates::{NewCertificate, OrderFailure, RenewalAdvice, self};
+use skep_domain::routing::settings;
 
 use super::records::CertificateStore;
 use super::transport::AcmeTransport;
@@ -59,10 +59,6 @@ impl<'a> AcmeClient<'a> {
 
     /// Begins or continues an order, and stores its result.
     pub(super) async fn order(&self, host: &HostName) -> Result<(), store::Error> {
-        // Orders and the registration change the same record.
-        let registering = self.registering.lock().await;
-        let Some(shares) = self.store.count_order(host).await? else { return Ok(()) };
-        drop(registering);
         let (store, routing) = (self.store, settings::stored(&self.store.state()));
         let (result, retry_after) = match AcmeTransport::new(&routing.settings().acme().roots_pem) {
             Ok(transport) => (Box::pin(self.obtain(host, &routing, &transport)).await, transport.retry_after()),
@@ -73,9 +69,7 @@ impl<'a> AcmeClient<'a> {
                 tracing::info!("the CA has signed a certificate");
                 let record =
                     |record: &mut _| certificates::record_success(record, new.clone(), Some(&routing), store.now());
-                store.change(host, record).await?;
-                let _registering = self.registering.lock().await;
-                return store.count_certificate(&shares).await;
+                return store.change(host, record).await;
             }
             Err(OrderError::Store(error)) => return Err(error),
             Err(OrderError::Known(failure)) => failure,
@@ -261,7 +255,7 @@ async fn validate(order: &mut Order, challenge: Option<ChallengeType>) -> Result
 async fn rejection(order: &mut Order) -> Result<Option<OrderFailure>, instant_acme::Error> {
     let mut authorizations = order.authorizations();
     let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(None) };
-    let problem = authorization.refresh().await?.challenges.iter().find_map(|it| it.error.clone());
+    let problem = authorization.refresh().await?.challenges.iter().find_map(|challenge| challenge.error.clone());
     Ok(problem.map(|problem| match problem_type(&problem) {
         "caa" => failure_of(&problem, Duration::ZERO),
         _ => OrderFailure::Challenge(problem.detail.unwrap_or_default()),

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use skep_budget::{Account, Budget};
-use skep_plan::access::{Permit, Visible, admit, audit, grants, quotas, tokens};
 use skep_proto::v1::{
     AccessToken, AccessTokens, Action, AuditEntries, ChangeGrantsRequest, ChangeQuotasRequest, Empty, GetRequest,
     ListGrantsResponse, QuotaViews, Rights,
 };
 use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
+use skep_admission::access::{Permit, Visible, admit, audit, grants, quotas, tokens};
 
 use super::{CALL_DEADLINE, Call, Control, errors};
 use crate::store;
@@ -87,7 +87,7 @@ pub(super) async fn list_tokens(control: &Control, _: Empty) -> Result<AccessTok
 /// The grants of all stacks.
 pub(super) async fn list_grants(control: &Control, _: Empty) -> Result<ListGrantsResponse, Status> {
     Ok(ListGrantsResponse {
-        stacks: control.current().await?.state.all_stack_grants().map(|it| it.as_ref().clone()).collect(),
+        stacks: control.current().await?.state.all_stack_grants().map(|grants| grants.as_ref().clone()).collect(),
     })
 }
 
@@ -126,5 +126,5 @@ pub(super) async fn append_audit(control: &Control, request: AuditEntries) -> Re
 
 /// The whole audit log.
 pub(super) async fn list_audit(control: &Control, _: Empty) -> Result<AuditEntries, Status> {
-    Ok(AuditEntries { entries: control.current().await?.state.audit_entries().map(|it| it.as_ref().clone()).collect() })
+    Ok(AuditEntries { entries: control.current().await?.state.audit_entries().map(|entry| entry.as_ref().clone()).collect() })
 }

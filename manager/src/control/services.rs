@@ -2,8 +2,6 @@
 
 use std::time::Instant;
 
-use skep_plan::conditions::{TaskCounts, count_tasks};
-use skep_plan::{one_off, validate};
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{
     Action, CreateOneOffRequest, CreateServiceRequest, CreateServiceResponse, Empty, GetRequest, ListServicesRequest,
@@ -13,6 +11,9 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 use tonic::Status;
+use skep_domain::services::counts::{TaskCounts, count_tasks};
+use skep_domain::one_off;
+use skep_admission::validate;
 
 use super::{Call, Control, errors};
 
@@ -43,7 +44,7 @@ pub(super) async fn create_one_off(
 /// Stores the job of a one-off task again. Its lease counts from its last change.
 pub(super) async fn renew_one_off(control: &Control, call: &Call, request: GetRequest) -> Result<Empty, Status> {
     let plan = |state: &State| {
-        let job = state.service(ServiceId::new(&request.reference)).filter(|it| it.one_off().is_some() && !it.removing);
+        let job = state.service(ServiceId::new(&request.reference)).filter(|service| service.one_off().is_some() && !service.removing);
         let job = job.ok_or_else(|| Status::not_found("the one-off task has ended"))?;
         Ok((vec![Action::put(job.as_ref().clone())], Empty {}))
     };
@@ -95,7 +96,7 @@ pub(super) async fn update(
         };
         let answer = UpdateServiceResponse { warnings, revision: next.revision };
         let stack = service.spec().annotations().stack().filter(|_| request.rollback);
-        let pause = stack.and_then(|stack| skep_plan::stack::source::pause(state, stack));
+        let pause = stack.and_then(|stack| skep_stacks::stack::source::pause(state, stack));
         Ok((std::iter::once(Action::put(next)).chain(pause).collect(), answer))
     };
     control.change_current(call, plan).await
@@ -103,7 +104,7 @@ pub(super) async fn update(
 
 /// The settings without an effect, and why tasks would wait for their data or not see it.
 fn warnings(state: &State, spec: &validate::Valid<ServiceSpec>) -> Vec<String> {
-    let found = skep_plan::volumes::check(state, &[&**spec]);
+    let found = skep_domain::volumes::check(state, &[&**spec]);
     let waits = found.refusals.into_iter().map(|refusal| format!("the tasks wait: {}", refusal.text));
     let of_data = waits.chain(found.warnings.into_iter().map(|warning| warning.text));
     let of_data = of_data.map(|text| format!("TaskTemplate.ContainerSpec.Mounts: {text}"));
@@ -148,7 +149,7 @@ pub(super) async fn remove(
     let plan = |state: &State| {
         let mut next = find(state, &request.reference)?.as_ref().clone();
         next.removing = true;
-        let warning = skep_plan::routing::report::removal_warning(state, &next);
+        let warning = skep_domain::routing::report::removal_warning(state, &next);
         Ok((vec![Action::put(next)], RemoveServiceResponse { warning }))
     };
     control.change_current(call, plan).await
@@ -200,7 +201,7 @@ pub(super) async fn progress(control: &Control, request: GetRequest) -> Result<S
     let service = find(&view.state, &request.reference)?;
     let mut progress = skep_plan::progress::change::of(&view.state, &service, super::now());
     let (inputs, now) = (control.liveness.inputs(Instant::now()), control.clocks.now().into());
-    skep_plan::routing::report::add_to_progress(&view.state, &service, &inputs, now, &mut progress);
+    skep_domain::routing::report::add_to_progress(&view.state, &service, &inputs, now, &mut progress);
     Ok(progress)
 }
 

@@ -39,7 +39,7 @@ pub(super) async fn list(control: &Control, request: ListTasksRequest) -> Result
             for task in rest.by_ref().take(limit) {
                 // The tasks of one plan have adjacent ids in a large cluster.
                 service =
-                    service.filter(|it| it.id() == task.service_id()).or_else(|| state.service(task.service_id()));
+                    service.filter(|service| service.id() == task.service_id()).or_else(|| state.service(task.service_id()));
                 if is_listed(service.as_deref()) {
                     let with_spec = request.limit == 0 || specs.insert((task.service_id(), task.spec_version));
                     page.push(show(state, task, service.as_deref(), with_spec));
@@ -65,7 +65,7 @@ fn show_whole(state: &State, task: &Task) -> TaskView {
 fn show(state: &State, task: &Task, service: Option<&Service>, with_spec: bool) -> TaskView {
     let mut shown = task.clone();
     let problem =
-        skep_plan::nodes::node_problem(state, task).or_else(|| skep_plan::progress::delayed_restart(state, task));
+        skep_domain::nodes::node_problem(state, task).or_else(|| skep_plan::progress::delayed_restart(state, task));
     if let (Some(problem), Some(status)) = (problem, &mut shown.status)
         && status.error.is_empty()
     {

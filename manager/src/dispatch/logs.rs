@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures::{Stream, TryStreamExt as _};
 use parking_lot::Mutex;
-use skep_plan::untrusted::{self, REMOVED_TASKS};
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::v1::session_message::Kind;
 use skep_proto::v1::{
@@ -16,6 +15,7 @@ use skep_proto::v1::{
 };
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
+use skep_admission::untrusted::{REMOVED_TASKS, self};
 
 use super::Dispatcher;
 use crate::logs::queue::{self as log_queue, Receiver, Sender, WeakSender};
@@ -274,10 +274,8 @@ impl Dispatcher {
                 _ = tick.tick() => {}
                 () = self.stop.cancelled() => return,
             }
-            if !self.subscriptions.0.lock().contains_key(id) {
-                return;
-            }
-            if reader.is_closed() {
+            // A new subscription may have removed this one, whose workers are still reading.
+            if reader.is_closed() || !self.subscriptions.0.lock().contains_key(id) {
                 break;
             }
             if Instant::now() > begin_until {
@@ -290,12 +288,14 @@ impl Dispatcher {
             }
         }
         self.subscriptions.0.lock().remove(id);
-        for node_id in nodes {
-            if let Some(session) = self.session_of(node_id) {
-                let close = SessionMessage { kind: Some(Kind::CloseLogSubscriptionId(id.to_owned())) };
-                let _ = session.to_worker.try_send(Ok(close));
-            }
-        }
+        // Waits for room in the queues: a worker that misses this message would follow a quiet log for ever.
+        let closing = nodes.iter().filter_map(|node_id| self.session_of(node_id)).map(|session| {
+            let close = SessionMessage { kind: Some(Kind::CloseLogSubscriptionId(id.to_owned())) };
+            let to_worker = session.to_worker.clone();
+            async move { drop(to_worker.send(Ok(close)).await) }
+        });
+        let closed = tokio::time::timeout(READER_TIMEOUT, futures::future::join_all(closing));
+        self.stop.run_until_cancelled(closed).await;
     }
 }
 
@@ -327,7 +327,7 @@ mod tests {
             assert_eq!(outcome.is_err(), expected.is_some());
             let batches: Vec<LogBatch> = batches.flat_map(stream::iter).collect().await;
             let failures = batches.iter().flat_map(|batch| &batch.failures);
-            let failures: Vec<_> = failures.map(|it| (it.task_id.as_str(), it.message.as_str())).collect();
+            let failures: Vec<_> = failures.map(|failure| (failure.task_id.as_str(), failure.message.as_str())).collect();
             assert_eq!((batches[0].lines.len(), failures), (1, Vec::from_iter(expected.map(|why| ("t", why)))));
         }
     }

@@ -152,7 +152,7 @@ mod tests {
             drop(sender);
             let items: Vec<Item> = receiver.until(end, "early").collect().await;
             let items: Vec<_> =
-                items.iter().map(|it| it.as_ref().map(|it| it.lines.len()).map_err(Status::message)).collect();
+                items.iter().map(|result| result.as_ref().map(|batch| batch.lines.len()).map_err(Status::message)).collect();
             assert_eq!(items, [expected]);
         }
     }

@@ -1,5 +1,5 @@
 //! Probes nodes whose heartbeats are missing: opens a TCP connection to the node, which its kernel answers even if the
-//! daemon hangs. Runs on the leader. The planner decides from the results whether a node is down (`skep_plan::nodes`).
+//! daemon hangs. Runs on the leader. The planner decides from the results whether a node is down (`skep_domain::nodes`).
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use skep_common::phrases::NodeProblem;
 use skep_common::timer;
 use skep_plan::cluster::clocks::Verdict;
-use skep_plan::{Inputs, defaults};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{Action, Node, NodeState, PortAnswer, ProbeNodeRequest, Role, action};
 use skep_proto::v1::{DownCause, peers_client::PeersClient};
@@ -26,8 +25,11 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
+use skep_domain::round::inputs::Inputs;
+use skep_domain::defaults;
 
-use crate::clocks::{self, NodeClock};
+use crate::clocks;
+use crate::dialer::NodeClock;
 use crate::control::Control;
 use crate::nodes::NODE_PORT;
 use crate::nodes::announcement::announce_leader;
@@ -186,9 +188,9 @@ fn silent(state: &State, inputs: &Inputs, factor: u32) -> Vec<Arc<Node>> {
     let is_due = |(silence, id): &(Duration, &NodeId)| {
         *silence > timeout.saturating_mul(factor) || inputs.answers.contains_key(*id)
     };
-    let delayed = late.iter().filter(|it| !is_due(it)).map(|(silence, _)| *silence);
+    let delayed = late.iter().filter(|node| !is_due(node)).map(|(silence, _)| *silence);
     let usual = delayed.k_largest(MAX_OUTLIERS + 1).nth(MAX_OUTLIERS).unwrap_or_default();
-    let chosen = late.iter().filter(|it @ (silence, _)| is_due(it) || *silence > usual + SEARCH_INTERVAL);
+    let chosen = late.iter().filter(|node @ (silence, _)| is_due(node) || *silence > usual + SEARCH_INTERVAL);
     chosen.filter_map(|(_, id)| state.node(id)).filter(|node| node.status().state() != NodeState::Unknown).collect()
 }
 
@@ -256,7 +258,7 @@ async fn check_certificate(control: &Control, node: &Node) {
     let Some(cluster) = control.store.view().state.cluster() else { return };
     let is_disputed = matches!(control.clocks.verdict(), Verdict::Disputed(_));
     let lockout = Lockout::of(clock, control.clocks.now(), is_disputed, cluster.certificate_lifetime());
-    control.liveness.set_locked_out(node.id(), lockout.map(|it| (it.cause(), it.message(node.spec().role()))));
+    control.liveness.set_locked_out(node.id(), lockout.map(|lockout| (lockout.cause(), lockout.message(node.spec().role()))));
 }
 
 /// Why a node whose daemon runs can't open a session.
@@ -378,7 +380,7 @@ pub(crate) fn log_state_changes(actions: &[Action]) {
 
 #[cfg(test)]
 mod tests {
-    use skep_plan::{Heartbeat, LeaderTime};
+    use skep_domain::round::inputs::{Heartbeat, LeaderTime};
     use skep_proto::v1::{Command, NodeStatus};
 
     use super::*;

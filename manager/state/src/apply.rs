@@ -18,12 +18,12 @@ use crate::tables::State;
 
 /// Log index and time of a command. They are the same on all managers.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct CommandStamp {
+pub(crate) struct CommandContext {
     pub(crate) index: u64,
     pub(crate) at: UnixTime,
 }
 
-impl CommandStamp {
+impl CommandContext {
     /// The metadata of an object after this command. `old`: its metadata before; `None` for a new object.
     pub(crate) fn meta(self, old: Option<&Meta>) -> Option<Meta> {
         let created_ns = old.map_or(self.at.as_ns(), |m| m.created_ns);
@@ -71,7 +71,7 @@ impl State {
 
     /// Applies a single action. `Ok(None)`: it changes nothing. The planner also calls this, for its copy of the state.
     pub fn apply_action(&mut self, index: u64, at: UnixTime, action: &Action) -> Result<Option<Change>, Refusal> {
-        let now = CommandStamp { index, at };
+        let now = CommandContext { index, at };
         match &action.kind {
             Some(action::Kind::Put(object)) => self.put(now, object).map(Some),
             Some(action::Kind::Remove(reference)) => self.remove(now, reference).map(Some),

@@ -20,7 +20,7 @@ pub(crate) struct VolumeIndex {
     without_data: usize,
     /// The names that each node reports.
     reported: OrdSet<(Arc<str>, OwnedNodeId)>,
-    facts_with_kept_volumes: Table<NodeFacts>,
+    facts_with_retained_copies: Table<NodeFacts>,
     nodes_without_report: Table<Node>,
 }
 
@@ -53,8 +53,8 @@ impl VolumeIndex {
         }
         self.reported.extend(names_only_in(new, old).map(key));
         match new.filter(|facts| facts.volumes.as_ref().is_some_and(|report| report.leftovers().next().is_some())) {
-            Some(facts) => self.facts_with_kept_volumes.insert(id.to_owned(), Arc::clone(facts)),
-            None => self.facts_with_kept_volumes.remove(id),
+            Some(facts) => self.facts_with_retained_copies.insert(id.to_owned(), Arc::clone(facts)),
+            None => self.facts_with_retained_copies.remove(id),
         };
     }
 }
@@ -146,8 +146,8 @@ impl State {
     }
 
     /// The facts of the nodes that keep a copy of a volume which has moved away, by id.
-    pub fn facts_with_kept_volumes(&self) -> impl Iterator<Item = &Arc<NodeFacts>> {
-        self.index.volumes.facts_with_kept_volumes.values()
+    pub fn facts_with_retained_copies(&self) -> impl Iterator<Item = &Arc<NodeFacts>> {
+        self.index.volumes.facts_with_retained_copies.values()
     }
 }
 
@@ -183,13 +183,13 @@ mod tests {
                     _ => state.remove_record(ObjectKind::Volume, &volume.id),
                 }
                 let report = |node: &Node| state.node_facts(NodeFactsId::new(&node.id))?.volumes.clone();
-                prop_assert!(state.nodes_without_volume_report().eq(state.nodes().filter(|it| report(it).is_none())));
-                prop_assert_eq!(state.has_volume_without_data(), state.volumes().any(|it| !it.has_data));
+                prop_assert!(state.nodes_without_volume_report().eq(state.nodes().filter(|node| report(node).is_none())));
+                prop_assert_eq!(state.has_volume_without_data(), state.volumes().any(|volume| !volume.has_data));
                 for name in NAMES {
-                    let has_it = |node: &&Arc<Node>| report(node).is_some_and(|it| it.present.contains_key(*name));
+                    let has_it = |node: &&Arc<Node>| report(node).is_some_and(|report| report.present.contains_key(*name));
                     prop_assert!(state.nodes_with_volume(name).eq(state.nodes().filter(has_it)));
-                    let found: BTreeSet<_> = state.volumes_with_prefix(name).map(|it| &it.id).collect();
-                    prop_assert_eq!(found, state.volumes().filter(|it| it.name().starts_with(name)).map(|it| &it.id).collect());
+                    let found: BTreeSet<_> = state.volumes_with_prefix(name).map(|volume| &volume.id).collect();
+                    prop_assert_eq!(found, state.volumes().filter(|volume| volume.name().starts_with(name)).map(|volume| &volume.id).collect());
                 }
             }
         }

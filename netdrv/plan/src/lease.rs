@@ -1,4 +1,4 @@
-//! The lease of the floating address. A node may have the address while a majority of the voters has promised it.
+//! The lease of the floating IP. A node may have the address while a majority of the voters has promised it.
 //!
 //! Each node measures durations with its own clock. A promise begins after its request was sent, and lasts until the
 //! kernel of the holder has removed the address, even if the daemon there hangs.

@@ -89,7 +89,7 @@ pub fn addresses(desired: &Desired, counts: impl Fn(IpAddr) -> bool) -> BTreeMap
         let endpoints = desired.services.values().flat_map(|service| &service.endpoints);
         let lost = endpoints.filter(|endpoint| network.peers.get(&endpoint.node_id).is_some_and(is_lost));
         let allocated = lost.filter_map(|endpoint| endpoint.addresses.get(&network.id));
-        (network.id.clone(), allocated.flat_map(|it| crate::desired::addresses(*it, network.ipv6.as_ref())).collect())
+        (network.id.clone(), allocated.flat_map(|address| crate::desired::addresses(*address, network.ipv6.as_ref())).collect())
     });
     affected.collect()
 }
@@ -120,7 +120,7 @@ impl Segment {
     /// use skep_net_plan::lost::{Segment, challenge};
     /// let (from, to) = ("10.0.0.1:80".parse()?, "10.0.0.2:5000".parse()?);
     /// let frame = [vec![0; 14], challenge(from, to)].concat();
-    /// assert_eq!(Segment::parse(&frame).map(|it| (it.from, it.to)), Some((from, to)));
+    /// assert_eq!(Segment::parse(&frame).map(|segment| (segment.from, segment.to)), Some((from, to)));
     /// assert!((0..frame.len()).all(|length| Segment::parse(&frame[..length]).is_none()));
     /// # Ok::<(), std::net::AddrParseError>(())
     /// ```

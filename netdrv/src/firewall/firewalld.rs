@@ -72,7 +72,7 @@ pub(super) async fn admit(node: &Namespace, admitted: &Admitted, has_reloaded: &
     };
     let mut wanted = BTreeSet::new();
     for link in admitted.links.patterns() {
-        if listed.split_whitespace().any(|it| it == link) || !is_in_other_zone(node, link).await? {
+        if listed.split_whitespace().any(|listed_link| listed_link == link) || !is_in_other_zone(node, link).await? {
             wanted.insert(link.clone());
         }
     }
@@ -132,7 +132,7 @@ pub(super) async fn remove(node: &Namespace, is_active: bool) -> Result<()> {
         }
         match read(&path).await? {
             Some(content) if !is_own(&content) => has_foreign = true,
-            Some(content) => changes.push(Change { path, old: Some(content).filter(|it| !it.is_empty()), new: None }),
+            Some(content) => changes.push(Change { path, old: Some(content).filter(|content| !content.is_empty()), new: None }),
             None => {}
         }
     }

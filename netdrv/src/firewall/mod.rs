@@ -213,7 +213,7 @@ async fn edit_iptables(node: &Namespace, wanted: Option<Admitted>) -> Result<(Ve
             batch.expect_generation(socket.generation()?.id);
             let tables = foreign_tables(&mut socket)?;
             for table in &tables {
-                iptables::edits(table, wanted.as_ref()).into_iter().for_each(|it| add_edit(&mut batch, table, it));
+                iptables::edits(table, wanted.as_ref()).into_iter().for_each(|edit| add_edit(&mut batch, table, edit));
             }
             if batch.is_empty() {
                 return Ok((tables, None));
@@ -269,7 +269,7 @@ fn own_listeners(lines: impl Iterator<Item = String>, proxies: &BTreeSet<SocketA
     // The heading and the listeners come before the connections, of which there may be very many.
     let listening = lines.take_while(|line| matches!(line.split_whitespace().nth(3), Some("st" | "0A")));
     let text = listening.take(MAX_LISTENERS).collect::<Vec<_>>().join("\n");
-    let sockets = TcpNetEntries::from_read(text.as_bytes(), current_system_info()).map(|it| it.0).unwrap_or_default();
+    let sockets = TcpNetEntries::from_read(text.as_bytes(), current_system_info()).map(|entries| entries.0).unwrap_or_default();
     // The owner alone must open no port: a container on the network `host` can have any user.
     let is_own = |socket: &TcpNetEntry| match socket.uid {
         ROUTER_USER => ROUTER_PORTS.contains(&socket.local_address.port()),

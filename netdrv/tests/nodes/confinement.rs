@@ -21,7 +21,7 @@ const LIMITED: u16 = 9001;
 async fn confine(c: &mut Cluster, nodes: &[IpAddr], reach: Reach) -> Result<()> {
     c.generation += 1;
     let mut desired = c.desired(0);
-    desired.confined.insert("t1".into(), ConfinedSandbox { stack: "shop".into(), reach });
+    desired.confined.insert("t1".into(), ConfinedSandbox { reach });
     desired
         .sources
         .insert((Protocol::Tcp, LIMITED), vec!["0.0.0.0/1".parse()?, "128.0.0.0/1".parse()?, "fd00::/8".parse()?]);
@@ -80,7 +80,7 @@ async fn a_confined_container_reaches_only_public_ports_of_nodes() -> Result<()>
     } else {
         println!("UNTESTED: networks with IPv6 (the kernel has none)");
     }
-    for [_, _, outside, _, metadata] in families.iter().map(|all| all.map(|it| it.to_string())) {
+    for [_, _, outside, _, metadata] in families.iter().map(|all| all.map(|address| address.to_string())) {
         client.command("ip", &["address", "add", &metadata, "dev", "eth0"])?;
         here.command("ip", &["route", "add", &metadata, "via", &outside])?;
     }
@@ -132,64 +132,5 @@ async fn a_confined_container_reaches_only_public_ports_of_nodes() -> Result<()>
     server(&here.namespace, (c.gateway_address("t1")?.into(), 80)).await?;
     c.apply().await?;
     server(&confined, (there.address.into(), PROGRAM)).await?;
-    c.leaves_nothing().await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stack_takes_only_its_share_of_the_tracked_connections() -> Result<()> {
-    if !privileged() {
-        return Ok(());
-    }
-    let mut c = Cluster::new(2, &[("t0", 0), ("t1", 0)]).await?;
-    let (here, client) = (c.machines[0].node.clone(), c.topology.client.clone());
-    let (nodes, outside) = ([here.address.into(), c.machines[1].node.address.into()], IpAddr::from(client.address));
-    let _server = Server::http(&client.namespace, 80, &client.name)?;
-    c.apply().await?;
-    confine(&mut c, &nodes, Reach::new()).await?;
-    here.sysctls(&[("net/netfilter/nf_conntrack_udp_timeout", "600")])?;
-    let tracked = || anyhow::Ok(here.namespace.sysctl("net/netfilter/nf_conntrack_count")?.parse::<u32>()?);
-    server(&c.inside("t1")?, (outside, 80)).await?;
-    let socket = c.inside("t1")?.udp_socket("0.0.0.0:0".parse()?)?;
-    socket.set_nonblocking(false)?;
-    for port in 10_000..46_000 {
-        socket.send_to(&[0], (outside, port))?;
-    }
-    drop(socket);
-    ensure!((500..33_000).contains(&tracked()?), "{} connections", tracked()?);
-    server(&c.inside("t0")?, (outside, 80)).await?;
-    c.apply().await?;
-    eventually("the removal of its connections", || async {
-        ensure!(tracked()? < 100);
-        Ok(())
-    })
-    .await?;
-    c.leaves_nothing().await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_takes_only_a_share_of_the_neighbour_table() -> Result<()> {
-    if !privileged() {
-        return Ok(());
-    }
-    let mut c = Cluster::new(2, &[("t0", 0), ("t1", 0)]).await?;
-    let (here, client) = (c.machines[0].node.clone(), c.topology.client.clone());
-    let nodes = [here.address.into(), c.machines[1].node.address.into()];
-    let _server = Server::http(&client.namespace, 80, &client.name)?;
-    c.apply().await?;
-    confine(&mut c, &nodes, Reach::new()).await?;
-    here.command("ip", &["route", "add", "198.18.0.0/16", "dev", "eth0"])?;
-    // A network of the node, and the gateway bridge.
-    for (namespace, prefix) in [(here.namespace.clone(), "198.18."), (c.inside("t1")?, "172.19.")] {
-        for host in 0..300 {
-            let to = format!("{prefix}{}.{}:9", 100 + host / 100, host % 100);
-            // Fails above the limit.
-            let _ = c.inside("t1")?.udp_socket("0.0.0.0:0".parse()?)?.send_to(&[0], to);
-        }
-        let table = namespace.run(|| std::fs::read_to_string("/proc/thread-self/net/arp"))??;
-        let entries = table.lines().filter(|line| line.starts_with(prefix)).count();
-        ensure!((1..=256).contains(&entries), "{entries} neighbours in {prefix}");
-    }
-    server(&c.inside("t0")?, (client.address.into(), 80)).await?;
-    here.command("ip", &["route", "del", "198.18.0.0/16"])?;
     c.leaves_nothing().await
 }

@@ -83,7 +83,7 @@ async fn compare(name: &str, script: &str) -> Result<()> {
 /// `a/admin/x` with [`SECRET`]. `None`: the package is missing.
 async fn start(name: &str, script: &str, directory: &Path) -> Result<Option<(SocketAddr, ProcessGroup)>> {
     let own = std::env::current_exe()?;
-    let Some(package) = own.ancestors().map(|above| above.join("test-clients").join(name)).find(|it| it.exists())
+    let Some(package) = own.ancestors().map(|above| above.join("test-clients").join(name)).find(|path| path.exists())
     else {
         println!("UNTESTED: {name} is not in test-clients of the build directory: `make setup-long` installs it");
         return Ok(None);

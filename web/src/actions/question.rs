@@ -90,13 +90,13 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
     // In this order, a change between the two requests makes the rollback fail.
     let (history, service) = (client.services().history(name).await?, client.services().get(name).await?);
     let wanted = match to {
-        Some(to) => history.iter().find(|it| it.revision == to).and_then(|it| it.spec.clone()),
+        Some(to) => history.iter().find(|revision| revision.revision == to).and_then(|revision| revision.spec.clone()),
         None => service.previous_spec,
     };
     let wanted =
         wanted.ok_or_else(|| Error::Refused(format!("service {name} does not have this revision any more")))?;
-    let revision = history.iter().find(|it| to.map_or(it.spec.as_ref() == Some(&wanted), |to| it.revision == to));
-    let failure = revision.and_then(|it| it.result.as_ref()).filter(|result| {
+    let revision = history.iter().find(|revision| to.map_or(revision.spec.as_ref() == Some(&wanted), |to| revision.revision == to));
+    let failure = revision.and_then(|revision| revision.result.as_ref()).filter(|result| {
         !matches!(result.state, None | Some(UpdateState::EMPTY | UpdateState::UPDATING | UpdateState::COMPLETED))
     });
     let differences = match history.first().zip(revision) {
@@ -107,13 +107,13 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
         title: format!("Roll back {name}"),
         body: html! {
             input type="hidden" name="seen" value=(revision_fingerprint(&history));
-            p { "The service returns to " @match revision { Some(it) => { "revision " (it.name) } None => "an earlier specification" } "." }
+            p { "The service returns to " @match revision { Some(revision) => { "revision " (revision.name) } None => "an earlier specification" } "." }
             @if let Some(result) = failure {
                 (note(Tone::Bad, &format!("the update to this revision has failed: {}", result.message.as_deref().unwrap_or("no reason is known"))))
             }
             (changes::list(&differences))
         },
-        command: html! { "skep service rollback " @if let Some(it) = to.and(revision) { "--to " (it.name) " " } (word(name)) },
+        command: html! { "skep service rollback " @if let Some(target) = to.and(revision) { "--to " (target.name) " " } (word(name)) },
         verb: "Roll back",
     })
 }
@@ -145,7 +145,7 @@ async fn drain(client: &Client, node: &str) -> Result<Question> {
         @for needed in &outlook.moves {
             (note(Tone::Busy, &format!("first, {} moves to {}; {} stops for the last changes", needed.volumes.join(" and "), needed.target, needed.tasks.join(" and "))))
         }
-        @for it in &outlook.stranded { (note(Tone::Bad, &format!("{} stays down until the node is active again: {}", it.task, it.reason))) }
+        @for stranded in &outlook.stranded { (note(Tone::Bad, &format!("{} stays down until the node is active again: {}", stranded.task, stranded.reason))) }
         @for task in &outlook.jobs { (note(Tone::Busy, &format!("the drain waits for the end of task {task} of a job"))) }
         @for volume in &outlook.arriving { (note(Tone::Bad, &format!("the move of volume {volume} to this node fails"))) }
     };
@@ -193,8 +193,8 @@ async fn recover(client: &Client, volume: &str) -> Result<Question> {
 async fn move_volume(client: &Client, volume: &str) -> Result<Question> {
     let (nodes, volumes) = tokio::try_join!(client.nodes().list(&ALL), client.volumes().of_swarm())?;
     let source =
-        volumes.iter().find(|it| it.name == volume && it.state == VolumeState::Ready).map(|it| it.node_id.as_str());
-    let usable = nodes.iter().filter(|it| it.state() == NodeState::READY && it.availability() == Availability::ACTIVE);
+        volumes.iter().find(|listed| listed.name == volume && listed.state == VolumeState::Ready).map(|listed| listed.node_id.as_str());
+    let usable = nodes.iter().filter(|node| node.state() == NodeState::READY && node.availability() == Availability::ACTIVE);
     let mut names: Vec<_> = usable.filter(|node| Some(node.id()) != source).map(node_name).collect();
     names.sort_unstable();
     if names.is_empty() {

@@ -69,14 +69,14 @@ fn volume_table(volumes: &[SwarmVolume], health: &Health<'_>) -> Markup {
             td.number.wide { (volume.size.map_or_else(nothing, |size| html! { (Unit::Disk.format(size as f32)) })) }
             td {
                 @if let Some(time) = &volume.last_backup { (ago(time)) " " }
-                @else if volume.state == VolumeState::Kept { (nothing()) }
+                @else if volume.state == VolumeState::Retained { (nothing()) }
                 @else { span.faint { "none " } }
                 @if volume.last_backup_failed { (Tone::Bad.badge("failed")) }
             }
             td.number { div.buttons {
                 @if volume.needs_recovery {
                     (Action::Recover { volume: volume.name.clone(), node: None, seen: None }.small_button("Recover"))
-                } @else if !matches!(volume.state, VolumeState::Missing | VolumeState::Kept) && !volume.name.contains('/') {
+                } @else if !matches!(volume.state, VolumeState::Missing | VolumeState::Retained) && !volume.name.contains('/') {
                     (Action::back_up(volume).small_button("Back up"))
                     @if volume.state == VolumeState::Ready { (Action::Move { volume: volume.name.clone(), node: String::new() }.small_button("Move")) }
                 }
@@ -94,7 +94,7 @@ fn state(volume: &SwarmVolume, health: &Health<'_>) -> Badge {
         VolumeState::Missing => Tone::Bad.badge("missing"),
         VolumeState::Ambiguous => Tone::Warning.badge("ambiguous"),
         VolumeState::Copy => Tone::Idle.badge("unused copy"),
-        VolumeState::Kept => Tone::Idle.badge("from before a move"),
+        VolumeState::Retained => Tone::Idle.badge("from before a move"),
     }
 }
 
@@ -114,8 +114,8 @@ impl FileKind {
 
     fn is_mounted(self, file: &Secret, container: &TaskSpecContainerSpec) -> bool {
         match self {
-            Self::Secret => container.secrets.iter().flatten().any(|it| it.secret_id == file.id),
-            Self::Config => container.configs.iter().flatten().any(|it| it.config_id == file.id),
+            Self::Secret => container.secrets.iter().flatten().any(|secret| secret.secret_id == file.id),
+            Self::Config => container.configs.iter().flatten().any(|config| config.config_id == file.id),
         }
     }
 }
@@ -132,10 +132,10 @@ fn files(kind: FileKind, files: &[Secret], services: &[Service]) -> Markup {
     let mut sorted: Vec<_> = files.iter().collect();
     sorted.sort_by_key(|file| file_name(file));
     let rows = html! { @for file in sorted.iter().take(MAX_ROWS) {
-        @let users: Vec<_> = services.iter().filter(|it| it.spec.container().is_some_and(|it| kind.is_mounted(file, it))).collect();
+        @let users: Vec<_> = services.iter().filter(|service| service.spec.container().is_some_and(|container| kind.is_mounted(file, container))).collect();
         tr id=(kind.place(file_name(file)).anchor()) {
             th scope="row" { (file_name(file)) }
-            td { @if users.is_empty() { span.faint { "no service" } } @else { (link::services(users.iter().map(|it| it.spec.name()))) } }
+            td { @if users.is_empty() { span.faint { "no service" } } @else { (link::services(users.iter().map(|service| service.spec.name()))) } }
             td.number.wide.faint { (ago(&file.updated_at.clone().unwrap_or_default())) }
         }
     } };

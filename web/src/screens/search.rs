@@ -46,19 +46,19 @@ pub(crate) async fn results(Extension(client): Extension<Client>, Query(search):
         let position = name.to_lowercase().find(&text).or(by_id);
         found.extend(position.map(|position| (position > 0, kind, name.to_owned(), place.url())));
     };
-    stacks.iter().for_each(|it| offer("stack", &it.name, "", Place::Stack(&it.name)));
-    services.iter().for_each(|it| offer("service", it.spec.name(), &it.id, Place::Service(it.spec.name())));
-    nodes.iter().for_each(|it| offer("node", node_name(it), it.id(), Place::Node(it.id())));
-    routes.iter().for_each(|it| offer("host name", &it.host, "", Place::Host(&it.host)));
-    volumes.iter().for_each(|it| offer("volume", &it.name, "", Place::Volume(&it.name)));
+    stacks.iter().for_each(|stack| offer("stack", &stack.name, "", Place::Stack(&stack.name)));
+    services.iter().for_each(|service| offer("service", service.spec.name(), &service.id, Place::Service(service.spec.name())));
+    nodes.iter().for_each(|node| offer("node", node_name(node), node.id(), Place::Node(node.id())));
+    routes.iter().for_each(|route| offer("host name", &route.host, "", Place::Host(&route.host)));
+    volumes.iter().for_each(|volume| offer("volume", &volume.name, "", Place::Volume(&volume.name)));
     secrets.iter().map(file_name).for_each(|name| offer("secret", name, "", Place::Secret(name)));
     configs.iter().map(file_name).for_each(|name| offer("config", name, "", Place::Config(name)));
     networks
         .iter()
-        .filter_map(|it| it.name.as_deref())
+        .filter_map(|network| network.name.as_deref())
         .for_each(|name| offer("network", name, "", Place::Network(name)));
     for task in &tasks {
-        let Some(service) = services.iter().find(|it| it.id == task.service_id).map(|it| it.spec.name()) else {
+        let Some(service) = services.iter().find(|service| service.id == task.service_id).map(|service| service.spec.name()) else {
             continue;
         };
         offer("task", &task_name(task, service), &task.id, Place::Task { service, id: &task.id });
@@ -69,8 +69,8 @@ pub(crate) async fn results(Extension(client): Extension<Client>, Query(search):
             found.push((true, kind, format!("{property} of {name}"), place.url()));
         }
     };
-    for (service, name) in services.iter().map(|it| (it, it.spec.name())) {
-        service.endpoint.ports.iter().for_each(|it| offer_by("port", &port(it), name, Place::Service(name)));
+    for (service, name) in services.iter().map(|service| (service, service.spec.name())) {
+        service.endpoint.ports.iter().for_each(|published| offer_by("port", &port(published), name, Place::Service(name)));
         offer_by("image", service.spec.image_name(), name, Place::Service(name));
     }
     for node in &nodes {

@@ -124,7 +124,7 @@ fn revision(stack: &StackDetails, revision: &RevisionDetails, histories: &Servic
         div.line {
             strong { "Revision " (revision.revision) }
             (result(revision.result))
-            @if revision.monitored_until.is_some() { span.tag { "still monitored" } }
+            @if revision.monitored_until.is_some() { span.tag { "monitoring period" } }
             @if revision.failed_late { span.tag { "after it was deployed" } }
             span.faint { (origin(revision)) }
             @if !is_newest && revision.result == DeploymentResult::Deployed {

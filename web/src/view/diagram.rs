@@ -29,7 +29,7 @@ pub(crate) fn draw(vertices: &[Vertex], arrows: &[(usize, usize)]) -> Markup {
                 @for &(from, to) in arrows { path.arrow d=(arrow(places[from], places[to])) {} }
                 @for (vertex, (x, y)) in vertices.iter().zip(&places) {
                     foreignObject x=(x) y=(y) width=(BOX_WIDTH) height=(BOX_HEIGHT) {
-                        a.vertex.entry[vertex.state.is_none()].(vertex.state.as_ref().map_or(Tone::Idle, |it| it.0)) href=(vertex.url) title=(vertex.name) {
+                        a.vertex.entry[vertex.state.is_none()].(vertex.state.as_ref().map_or(Tone::Idle, |state| state.0)) href=(vertex.url) title=(vertex.name) {
                             strong { (skep_common::shortened(&vertex.name, MAX_CHARS)) }
                             @if let Some(state) = &vertex.state { (state) }
                         }

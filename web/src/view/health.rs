@@ -29,9 +29,9 @@ impl<'a> Health<'a> {
         let mut conditions: Vec<_> = report.conditions.iter().rev().collect();
         // The last entry for a key stays: the first among the worst.
         conditions.sort_by_key(|condition| std::cmp::Reverse(tone(condition)));
-        let has_id = |it: &&&Condition| matches!(it.object.kind, SubjectKind::Node | SubjectKind::Service);
-        let by_id = conditions.iter().filter(has_id).map(|&it| (it.object.id.as_str(), it)).collect();
-        let by_stack = conditions.iter().map(|&it| (it.object.stack.as_str(), it)).collect();
+        let has_id = |condition: &&&Condition| matches!(condition.object.kind, SubjectKind::Node | SubjectKind::Service);
+        let by_id = conditions.iter().filter(has_id).map(|&condition| (condition.object.id.as_str(), condition)).collect();
+        let by_stack = conditions.iter().map(|&condition| (condition.object.stack.as_str(), condition)).collect();
         Self { report, by_id, by_stack }
     }
 
@@ -57,8 +57,8 @@ impl<'a> Health<'a> {
     }
 
     pub(crate) fn of_volume(&self, name: &str) -> Badge {
-        let is_own = |it: &&Condition| it.object.kind == SubjectKind::Volume && it.object.name == name;
-        let worst = self.report.conditions.iter().filter(is_own).min_by_key(|it| tone(it));
+        let is_own = |condition: &&Condition| condition.object.kind == SubjectKind::Volume && condition.object.name == name;
+        let worst = self.report.conditions.iter().filter(is_own).min_by_key(|condition| tone(condition));
         self.state(worst.as_ref(), Tone::Good.badge("ready"))
     }
 
@@ -90,7 +90,7 @@ impl<'a> Health<'a> {
         let all = &self.report.conditions;
         let cause = |condition: &Condition| all.get(condition.cause? as usize);
         let mut groups: Vec<(&Condition, Vec<&Condition>)> = Vec::new();
-        for condition in all.iter().filter(|it| is_selected(it)) {
+        for condition in all.iter().filter(|condition| is_selected(condition)) {
             // Each cause is followed by its effects.
             match groups.last_mut().filter(|_| cause(condition).is_some_and(&is_selected)) {
                 Some((_, effects)) => effects.push(condition),
@@ -142,6 +142,9 @@ fn entry(condition: &Condition, cause: Option<&Condition>, effects: &[&Condition
 }
 
 fn message(condition: &Condition) -> Markup {
-    let text = sentence(&condition.message);
+    // The name of a service keeps its case.
+    let name = &condition.object.name;
+    let starts_with_name = condition.message.split([' ', '.']).next() == Some(name.as_str());
+    let text = if starts_with_name { skep_common::text::message(&condition.message, 2000) } else { sentence(&condition.message) };
     Place::of_condition(&condition.object).map_or_else(|| html! { (text) }, |place| place.link(&text))
 }

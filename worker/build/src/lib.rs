@@ -2,7 +2,7 @@
 //!
 //! [`dockerfile`] parses the Dockerfile, `plan` selects the stages that the build needs, and `solve` executes them,
 //! independent ones in parallel. Each step has a digest of its inputs: values and file contents, but not file times. If
-//! the cache has a result for the digest, the step is skipped. [`Facilities`] provides the node's sandbox, its
+//! the cache has a result for the digest, the step is skipped. [`BuildBackend`] provides the node's sandbox, its
 //! registries and the client's secrets.
 //!
 //! All evaluation is charged to the budget of the build. A loop whose work the Dockerfile can multiply needs a
@@ -28,7 +28,7 @@ mod content;
 pub mod context;
 mod copy;
 pub mod dockerfile;
-mod facilities;
+mod backend;
 mod files;
 mod image;
 mod incoming;
@@ -52,7 +52,7 @@ use skep_image::Reference;
 
 pub use commit::{Commit, CommitError, commit};
 pub use dockerfile::{Dockerfile, RunNetwork};
-pub use facilities::{Directory, Execution, Facilities, LayerMount, Memory, Printer, SecretFile};
+pub use backend::{Directory, Execution, BuildBackend, LayerMount, Memory, Printer, SecretFile};
 pub use incoming::{Entry, Incoming};
 pub use outgoing::Outgoing;
 pub use outline::{Input, Outline};

@@ -8,7 +8,7 @@ use skep_image::{CacheMount, Workspace};
 
 use crate::content::CacheKey;
 use crate::dockerfile::{Mount, MountKind, Run, RunNetwork, Sharing};
-use crate::facilities::{Directory, LayerMount, Memory, SecretFile};
+use crate::backend::{Directory, LayerMount, Memory, SecretFile};
 use crate::image::Image;
 use crate::plan::Origin;
 use crate::solve::{Context, Files, blocking};

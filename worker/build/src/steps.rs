@@ -86,7 +86,7 @@ impl Context {
         let progress = Arc::clone(&self.progress);
         let printer =
             Box::new(move |output, text: &[u8]| progress.event(number, Event::Printed(output, text.to_vec())));
-        let (node, command, to) = (Arc::clone(&self.facilities), prepared.command, changes.clone());
+        let (node, command, to) = (Arc::clone(&self.backend), prepared.command, changes.clone());
         let code = on_node(async move { node.run(command, &to, printer).await }).await?.map_err(StepError::from)?;
         if code != 0 {
             let message = format!("process {shown:?} did not complete successfully: exit code: {code}");
@@ -133,11 +133,11 @@ impl Context {
         });
         let (found, key) = found.await?;
         let work = {
-            let (workspace, facilities, below) =
-                (Arc::clone(&self.workspace), Arc::clone(&self.facilities), below.clone());
+            let (workspace, backend, below) =
+                (Arc::clone(&self.workspace), Arc::clone(&self.backend), below.clone());
             blocking(move || {
                 let upper = workspace.directory()?;
-                let into = Root::new(merge(&workspace, &*facilities, &below, &upper)?);
+                let into = Root::new(merge(&workspace, &*backend, &below, &upper)?);
                 task.execute(&source.open()?, &found, &into, owner)?;
                 drop(into);
                 workspace.add_layer(&below, &upper).map_err(StepError::from)
@@ -236,11 +236,11 @@ impl Context {
         let shown = format!("WORKDIR {path}");
         let mut key = CacheKey::new(VERSION);
         key.add_all([b"workdir", chain(&state.files).as_bytes(), path.as_bytes(), state.image.config.user.as_bytes()]);
-        let (workspace, facilities) = (Arc::clone(&self.workspace), Arc::clone(&self.facilities));
+        let (workspace, backend) = (Arc::clone(&self.workspace), Arc::clone(&self.backend));
         let (below, user) = (state.files.clone(), state.image.config.user.clone());
         let work = blocking(move || {
             let upper = workspace.directory()?;
-            let into = Root::new(merge(&workspace, &*facilities, &below, &upper)?);
+            let into = Root::new(merge(&workspace, &*backend, &below, &upper)?);
             let is_there = into.find(Path::new(&path))?.is_some();
             if is_there {
                 return Ok(below);

@@ -1,7 +1,7 @@
 //! What the two nodes of a standby copy decide about its lease, and what the standby reports.
 //!
-//! The owner counts a lease from before its request, and the standby from the arrival. So it ends first on the owner,
-//! and their clocks need not agree. A moment is the time since any origin, by a clock that nobody can set.
+//! The primary counts a lease from before its request, and the standby from the arrival. So it ends first on the
+//! primary, and their clocks need not agree. A moment is the time since any origin, by a clock that nobody can set.
 
 use std::time::Duration;
 
@@ -13,33 +13,33 @@ use skep_proto::v1::{LostWrites, StandbyOrder, StandbyReport};
 pub const LEASE: Duration = Duration::from_secs(15);
 /// The pause between two requests for a lease.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
-/// After this time without a grant, the owner tells the managers. The rest of the lease is enough for their election.
+/// After this time without a grant, the primary tells the managers. The rest of the lease is enough for their election.
 pub const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
 /// What the standby adds to a lease: for the rates of the clocks, and for the kernel to end the processes.
 const MARGIN: Duration = Duration::from_secs(1);
 /// The greatest age of a current copy.
 const CURRENT: Duration = Duration::from_secs(5);
 
-/// How an owner changes the limit of a volume's containers.
+/// How a primary changes the limit of a volume's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseChange {
     /// Only grants change it.
     Keep,
     /// They need no lease.
     Lift,
-    /// They need leases of this term, and have this time for the first one.
+    /// They need leases of this epoch, and have this time for the first one.
     Begin(i64, Duration),
 }
 
-/// Compares the stored term of a volume with an order that a manager has confirmed. `is_owner`: the managers say that
-/// the volume belongs to this node. If they don't, its standby may have taken over.
-pub fn lease_change(stored_term: i64, order: Option<&StandbyOrder>, is_owner: bool) -> LeaseChange {
-    match order.filter(|order| order.term != 0) {
-        Some(order) if order.term == stored_term => LeaseChange::Keep,
-        // The disk has forgotten the term.
-        Some(order) if order.is_fenced => LeaseChange::Begin(order.term, Duration::ZERO),
-        Some(order) => LeaseChange::Begin(order.term, LEASE),
-        None if is_owner => LeaseChange::Lift,
+/// Compares the stored epoch of a volume with an order that a manager has confirmed. `is_primary`: the managers say
+/// that the volume belongs to this node. If they don't, its standby may have taken over.
+pub fn lease_change(stored_epoch: i64, order: Option<&StandbyOrder>, is_primary: bool) -> LeaseChange {
+    match order.filter(|order| order.epoch != 0) {
+        Some(order) if order.epoch == stored_epoch => LeaseChange::Keep,
+        // The disk has forgotten the epoch.
+        Some(order) if order.is_fenced => LeaseChange::Begin(order.epoch, Duration::ZERO),
+        Some(order) => LeaseChange::Begin(order.epoch, LEASE),
+        None if is_primary => LeaseChange::Lift,
         None => LeaseChange::Keep,
     }
 }
@@ -53,12 +53,12 @@ pub struct Moment {
     pub unix: UnixTime,
 }
 
-/// What a standby knows about its copy and about the owner.
+/// What a standby knows about its copy and about the primary.
 #[derive(Debug, Clone)]
 pub struct StandbyLedger {
     /// It grants no lease. This must be on its disk before it reports [`StandbyLedger::lost_writes`].
     pub is_revoked: bool,
-    term: i64,
+    epoch: i64,
     granted: Moment,
     /// The copy has all writes before this time.
     content: Option<UnixTime>,
@@ -68,13 +68,13 @@ pub struct StandbyLedger {
 impl StandbyLedger {
     /// For a daemon that has just learned of the copy. The one before it may have granted a lease until now.
     pub fn new(is_revoked: bool, content: Option<UnixTime>, now: Moment) -> Self {
-        Self { is_revoked, term: 0, granted: now, content, current_until: Duration::ZERO }
+        Self { is_revoked, epoch: 0, granted: now, content, current_until: Duration::ZERO }
     }
 
-    /// Answers a request of the owner.
-    pub fn grant(&mut self, term: i64, now: Moment) -> bool {
+    /// Answers a request of the primary.
+    pub fn grant(&mut self, epoch: i64, now: Moment) -> bool {
         if !self.is_revoked {
-            (self.term, self.granted) = (term, now);
+            (self.epoch, self.granted) = (epoch, now);
         }
         !self.is_revoked
     }
@@ -92,9 +92,9 @@ impl StandbyLedger {
         !self.is_revoked
     }
 
-    /// What a promotion loses. `None`: there is no copy, or the owner may still have a lease.
+    /// What a promotion loses. `None`: there is no copy, or the primary may still have a lease.
     pub fn lost_writes(&self, order: &StandbyOrder, now: Moment) -> Option<LostWrites> {
-        let has_ended = self.is_revoked && (order.term == 0 || now.steady >= self.granted.steady + LEASE + MARGIN);
+        let has_ended = self.is_revoked && (order.epoch == 0 || now.steady >= self.granted.steady + LEASE + MARGIN);
         let until_ns = if order.is_fenced { (self.granted.unix + LEASE + MARGIN).as_ns() } else { 0 };
         self.content.filter(|_| has_ended).map(|content| LostWrites { from_ns: content.as_ns(), until_ns })
     }
@@ -107,7 +107,7 @@ impl StandbyLedger {
             id: order.id.clone(),
             is_current,
             content_ns: self.content.filter(|_| !is_current).map_or(0, UnixTime::as_ns),
-            term: self.term,
+            epoch: self.epoch,
             silent_ns: if is_silent { self.granted.unix.as_ns() } else { 0 },
             error: if is_current { String::new() } else { error.to_owned() },
         }

@@ -64,7 +64,7 @@ impl Monitor {
         let [mut memory, mut network, mut firewall, mut certificate]: [ConfirmedFault; 4] = Default::default();
         loop {
             let started = Instant::now();
-            let disks = self.disks.check(self.engine.volumes()).await;
+            let disks = self.disks.check(&self.engine).await;
             facts.set_faults(FaultSource::Disks, disks.into_iter().map(Kind::Disk));
             drop(self.hold.take());
             facts.set_faults(FaultSource::Memory, memory.observe(super::memory::shortage().map(Kind::Memory)));

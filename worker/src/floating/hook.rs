@@ -1,4 +1,4 @@
-//! Runs the administrator's program that tells a provider where the floating address is.
+//! Runs the administrator's program that tells a provider where the floating IP is.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -47,11 +47,11 @@ impl HookRun {
             loop {
                 let error = run(&program, address).await.err();
                 if let Some(error) = &error {
-                    tracing::warn!(program = %program.display(), %error, "the hook of the floating address failed");
+                    tracing::warn!(program = %program.display(), %error, "the hook of the floating IP failed");
                 }
                 sender.send_modify(|results| {
                     results.has_succeeded |= error.is_none();
-                    results.last_error = error.as_ref().map(|it| format!("the hook {} fails: {it}", program.display()));
+                    results.last_error = error.as_ref().map(|error| format!("the hook {} fails: {error}", program.display()));
                 });
                 sleep(if error.is_some() { RETRY_DELAY } else { REPEAT_INTERVAL }).await;
             }

@@ -1,4 +1,4 @@
-//! Takes the floating address of the swarm, and keeps it while this node's router works and a majority of the voters
+//! Takes the floating IP of the swarm, and keeps it while this node's router works and a majority of the voters
 //! agrees. No manager takes part: they only choose the voters. [`skep_net_plan::lease`] has the rules.
 
 mod hook;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use skep_net_plan::lease::{VOTE_TIMEOUT, lifetime_seconds};
 use skep_netdrv::floating::{FloatingError, FloatingLink};
-use skep_proto::v1::{FloatingAddress, FloatingReport};
+use skep_proto::v1::{FloatingIp, FloatingReport};
 use skep_runtime::Fence;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -75,7 +75,7 @@ impl FloatingLoop {
 /// Publishes whether this node may have the address.
 async fn check_router(worker: &WorkerState, router_fails: &AtomicBool, candidacy: &watch::Sender<bool>) {
     let mut assigned = worker.assigned.subscribe();
-    let may_hold = |all: &Arc<Assignments>| all.floating().is_some_and(|it| voter::may_hold(it, &worker.voter.node_id));
+    let may_hold = |all: &Arc<Assignments>| all.floating().is_some_and(|floating| voter::may_hold(floating, &worker.voter.node_id));
     loop {
         let works = async {
             // Without host names, the address leads to the published ports.
@@ -160,7 +160,7 @@ impl Candidate<'_> {
     }
 
     /// Takes or renews the lease and the address. Returns whether this node may keep the address.
-    async fn renew(&mut self, floating: &FloatingAddress, address: Ipv4Addr) -> Result<bool, FloatingError> {
+    async fn renew(&mut self, floating: &FloatingIp, address: Ipv4Addr) -> Result<bool, FloatingError> {
         let claim = match &mut self.claim {
             Some(claim) => claim,
             None => {
@@ -196,7 +196,7 @@ impl Candidate<'_> {
         }
         claim.expires = Instant::now() + Duration::from_secs(seconds.into());
         if claim.renewals == 0 {
-            tracing::info!(%address, "this node has the floating address");
+            tracing::info!(%address, "this node has the floating IP");
             claim.hook = self.hook.clone().map(|program| HookRun::start(program, address));
         }
         if claim.renewals < ANNOUNCEMENTS || claim.renewals.is_multiple_of(ANNOUNCEMENTS) {
@@ -207,15 +207,15 @@ impl Candidate<'_> {
     }
 
     /// Removes the address, and then frees the voters for another node.
-    async fn give_up(&mut self, floating: &FloatingAddress) {
+    async fn give_up(&mut self, floating: &FloatingIp) {
         let Some(AddressClaim { address, link, renewals, hook, .. }) = self.claim.take() else { return };
         drop(hook);
         if renewals > 0 {
-            tracing::info!(%address, "this node gives up the floating address");
+            tracing::info!(%address, "this node gives up the floating IP");
         }
         match link.remove().await {
             Ok(()) => self.votes.release(floating),
-            Err(error) => tracing::warn!(%address, %error, "the floating address stays until it expires"),
+            Err(error) => tracing::warn!(%address, %error, "the floating IP stays until it expires"),
         }
     }
 

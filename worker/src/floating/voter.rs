@@ -1,4 +1,4 @@
-//! This node's vote for the lease of the floating address.
+//! This node's vote for the lease of the floating IP.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use skep_net_plan::lease::Promise;
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::{FloatingAddress, FloatingVoteRequest};
+use skep_proto::v1::{FloatingIp, FloatingVoteRequest};
 use skep_runtime::Fence;
 use tonic::Status;
 
@@ -38,7 +38,7 @@ impl Voter {
     /// Answers a request. `Ok(false)`: another node may have the lease.
     pub(crate) fn vote(
         &self,
-        known: Option<&FloatingAddress>,
+        known: Option<&FloatingIp>,
         caller: &NodeId,
         request: FloatingVoteRequest,
     ) -> Result<bool, Status> {
@@ -60,7 +60,7 @@ impl Voter {
     }
 }
 
-pub(super) fn may_hold(floating: &FloatingAddress, node_id: &NodeId) -> bool {
+pub(super) fn may_hold(floating: &FloatingIp, node_id: &NodeId) -> bool {
     floating.voters.iter().any(|voter| voter.may_hold && voter.node_id == node_id.as_str())
 }
 
@@ -85,7 +85,7 @@ mod tests {
         let voter = Voter::load("own".into(), file);
         let listed = |id: &str, may_hold| FloatingVoter { node_id: id.into(), may_hold, ..Default::default() };
         let voters = vec![listed("holder", true), listed("no-router", false)];
-        let known = FloatingAddress { voters, version: 2, ..Default::default() };
+        let known = FloatingIp { voters, version: 2, ..Default::default() };
         for (caller, version, expected) in
             [("holder", 2, Some(true)), ("holder", 1, None), ("no-router", 2, None), ("stranger", u64::MAX, None)]
         {

@@ -1,4 +1,4 @@
-//! Calls the voters for the floating address.
+//! Calls the voters for the floating IP.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use skep_net_plan::lease::PROMISE;
 use skep_proto::id::NodeId;
 use skep_proto::v1::floating_leases_client::FloatingLeasesClient;
-use skep_proto::v1::{FloatingAddress, FloatingVoteRequest, FloatingVoter};
+use skep_proto::v1::{FloatingIp, FloatingVoteRequest, FloatingVoter};
 use skep_runtime::Fence;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -44,7 +44,7 @@ impl Votes {
     }
 
     /// Asks for the lease. The caller sets the deadline.
-    pub(super) async fn request(&mut self, floating: &FloatingAddress) -> Tally {
+    pub(super) async fn request(&mut self, floating: &FloatingIp) -> Tally {
         let (mut answers, mut counts) = (self.send(floating, false), [0; 2]);
         let mut deadline = tokio::time::Instant::now() + CALL_TIMEOUT;
         while let Ok(Some(is_granted)) = tokio::time::timeout_at(deadline, answers.recv()).await {
@@ -61,11 +61,11 @@ impl Votes {
     }
 
     /// Gives the promises back. Call only when this node does not have the address.
-    pub(super) fn release(&mut self, floating: &FloatingAddress) {
+    pub(super) fn release(&mut self, floating: &FloatingIp) {
         self.send(floating, true);
     }
 
-    fn send(&mut self, floating: &FloatingAddress, release: bool) -> mpsc::Receiver<bool> {
+    fn send(&mut self, floating: &FloatingIp, release: bool) -> mpsc::Receiver<bool> {
         while let Some(ended) = self.calls.try_join_next() {
             if let Ok(Some((failed, sequence))) = ended {
                 self.channels.retain(|id, (since, _)| *id != failed || *since > sequence);

@@ -1,4 +1,4 @@
-//! Which tasks belong to the stacks of tokens, and what they reach of the nodes. Pure.
+//! Which tasks belong to restricted stacks, and what they reach of the nodes. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,13 +12,13 @@ use crate::assignments::Assignments;
 
 /// `None`: the task is not confined.
 pub(super) fn sandbox(assigned: &TaskAssignment) -> Option<ConfinedSandbox> {
-    let policy = assigned.policy.as_ref().filter(|policy| policy.of_tokens)?;
+    let policy = assigned.policy.as_ref().filter(|policy| policy.restricted)?;
     let reach = policy.reach.iter().filter_map(|text| Destination::parse(text)).collect();
-    Some(ConfinedSandbox { stack: policy.stack.clone(), reach })
+    Some(ConfinedSandbox { reach })
 }
 
 pub(super) fn nodes(assignments: &Assignments, own_id: &NodeId) -> Nodes {
-    let Some(own) = assignments.machines().find(|it| it.node_id == own_id.as_str()) else { return Nodes::default() };
+    let Some(own) = assignments.machines().find(|machine| machine.node_id == own_id.as_str()) else { return Nodes::default() };
     let has_router = own.router && assignments.router().is_some();
     let is_stranger = assignments.node().is_some_and(|node| node.stranger_to_routers);
     let mut nodes = Nodes { own_ports: ports(own).collect(), ..Nodes::default() };
@@ -47,6 +47,6 @@ pub(super) fn nodes(assignments: &Assignments, own_id: &NodeId) -> Nodes {
 }
 
 fn ports(machine: &MachineAssignment) -> impl Iterator<Item = (Protocol, u16)> {
-    let port = |it: &PortConfig| Some((skep_engine::protocol(it.protocol()), u16::try_from(it.published_port).ok()?));
+    let port = |config: &PortConfig| Some((skep_engine::protocol(config.protocol()), u16::try_from(config.published_port).ok()?));
     machine.open_ports.iter().filter_map(port)
 }

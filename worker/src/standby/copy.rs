@@ -16,7 +16,7 @@ use tonic::Streaming;
 use super::{Standbys, now, source};
 use crate::transfer::{Error, TransferPeer, describe, next_piece};
 
-/// The time between two requests for a snapshot, and between two looks at the report.
+/// The time between two requests for a snapshot, and between two checks of the report.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// The same after a snapshot without changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -24,7 +24,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Shorter failures are not reported: a daemon restarts, or does not have its order yet.
 const REPORTED_FAILURES: u32 = 4;
-/// How long the owner may take for one piece. Before the first, it writes its page cache back.
+/// How long the primary may take for one piece. Before the first, it writes its page cache back.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often the time of an unchanged copy is stored.
 const MARK_INTERVAL: Duration = Duration::from_secs(20);
@@ -68,11 +68,11 @@ pub(super) async fn follow(standbys: Arc<Standbys>, id: String) {
 }
 
 impl StandbyCopy {
-    pub(super) fn grant(&self, term: i64) -> bool {
-        self.ledger.lock().grant(term, now())
+    pub(super) fn grant(&self, epoch: i64) -> bool {
+        self.ledger.lock().grant(epoch, now())
     }
 
-    /// What a promotion loses. `None`: the owner may still have a lease.
+    /// What a promotion loses. `None`: the primary may still have a lease.
     pub(crate) fn lost_writes(&self, standbys: &Standbys) -> Option<LostWrites> {
         let order = self.order(standbys)?;
         self.ledger.lock().lost_writes(&order, now())
@@ -134,7 +134,7 @@ impl StandbyCopy {
         }
     }
 
-    /// Gets a snapshot of this moment onto the disk. Returns the bytes that have travelled. `last`: the owner has to
+    /// Gets a snapshot of this moment onto the disk. Returns the bytes that have travelled. `last`: the primary has to
     /// refuse if its volumes can still change.
     pub(crate) async fn pass(&self, standbys: &Standbys, last: bool) -> Result<u64, Error> {
         let mut progress = self.progress.lock().await;
@@ -174,13 +174,13 @@ impl StandbyCopy {
             progress.marked = asked.steady;
         }
         self.ledger.lock().complete_pass(asked);
-        // The owner takes the next call when it has ended this one.
+        // The primary takes the next call when it has ended this one.
         drop(timeout(PIECE_TIMEOUT, pieces.message()).await);
         progress.peer = peer;
         Ok(bytes)
     }
 
-    /// Compares the copy with the owner's snapshot from time to time. One that differs is made again.
+    /// Compares the copy with the primary's snapshot from time to time. One that differs is made again.
     async fn compare(&self, standbys: &Standbys) {
         loop {
             sleep(FIRST_COMPARISON).await;

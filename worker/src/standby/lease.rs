@@ -1,4 +1,4 @@
-//! The owner's side of leases: begins and ends terms as the managers order, and asks the standby for grants.
+//! The primary's side of leases: begins and ends epochs as the managers order, and asks the standby for grants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ const REPEAT_DELAY: Duration = Duration::from_millis(250);
 type LeaseChanges = BTreeMap<String, LeaseChange>;
 
 impl Standbys {
-    /// Keeps one task for each term that the volumes obey. It never waits for the disk, because deadlines do not.
-    pub(super) async fn follow_terms(self: &Arc<Self>) {
+    /// Keeps one task for each epoch that the volumes obey. It never waits for the disk, because deadlines do not.
+    pub(super) async fn follow_epochs(self: &Arc<Self>) {
         let mut renewals: BTreeMap<(String, i64), AbortOnDropHandle<()>> = BTreeMap::new();
         let (mut assigned, mut stored) = (self.assigned.clone(), LeaseChanges::new());
         let mut storing = std::pin::pin!(Fuse::terminated());
@@ -38,11 +38,11 @@ impl Standbys {
             if !unfinished.is_empty() && storing.is_terminated() {
                 storing.set(store(self.engine.volumes().clone(), unfinished).fuse());
             }
-            orders.retain(|order| order.term != 0 && self.engine.volumes().obeys_term(&order.volumes, order.term));
-            renewals.retain(|(id, term), _| orders.iter().any(|order| order.id == *id && order.term == *term));
-            self.report(|facts| facts.unanswered_terms.retain(|term| orders.iter().any(|order| order.term == *term)));
+            orders.retain(|order| order.epoch != 0 && self.engine.volumes().obeys_epoch(&order.volumes, order.epoch));
+            renewals.retain(|(id, epoch), _| orders.iter().any(|order| order.id == *id && order.epoch == *epoch));
+            self.report(|facts| facts.unanswered_epochs.retain(|epoch| orders.iter().any(|order| order.epoch == *epoch)));
             for order in orders {
-                let entry = renewals.entry((order.id.clone(), order.term));
+                let entry = renewals.entry((order.id.clone(), order.epoch));
                 entry.or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(Arc::clone(self).renew(order))));
             }
             tokio::select! {
@@ -54,13 +54,13 @@ impl Standbys {
 
     fn lease_changes(&self, assignments: &Assignments, orders: &[StandbyOrder]) -> LeaseChanges {
         let Some(node) = assignments.node().filter(|_| assignments.is_confirmed()) else { return LeaseChanges::new() };
-        let mut terms = self.engine.volumes().lease_terms();
-        for name in orders.iter().filter(|order| order.term != 0).flat_map(|order| &order.volumes) {
-            terms.entry(name.clone()).or_default();
+        let mut epochs = self.engine.volumes().lease_epochs();
+        for name in orders.iter().filter(|order| order.epoch != 0).flat_map(|order| &order.volumes) {
+            epochs.entry(name.clone()).or_default();
         }
-        let changes = terms.into_iter().map(|(name, term)| {
-            let is_owner = node.volumes.iter().any(|claim| claim.name == name && claim.named);
-            let change = lease_change(term, orders.iter().find(|order| order.volumes.contains(&name)), is_owner);
+        let changes = epochs.into_iter().map(|(name, epoch)| {
+            let is_primary = node.volumes.iter().any(|claim| claim.name == name && claim.named);
+            let change = lease_change(epoch, orders.iter().find(|order| order.volumes.contains(&name)), is_primary);
             (name, change)
         });
         changes.filter(|(_, change)| *change != LeaseChange::Keep).collect()
@@ -68,8 +68,8 @@ impl Standbys {
 
     /// Changes the deadlines. Returns the changes that are not finished.
     fn apply(&self, changes: LeaseChanges, stored: &LeaseChanges) -> LeaseChanges {
-        // A deadline begins only when this node can ask for the lease, which needs all volumes of the term.
-        let unstored = Vec::from_iter(changes.iter().filter(|it| stored.get(it.0) != Some(it.1)).map(|it| *it.1));
+        // A deadline begins only when this node can ask for the lease, which needs all volumes of the epoch.
+        let unstored = Vec::from_iter(changes.iter().filter(|change| stored.get(change.0) != Some(change.1)).map(|change| *change.1));
         let is_unfinished = |(name, change): &(String, LeaseChange)| {
             let is_stored = !unstored.contains(change);
             let applied = self.engine.volumes().change_lease(name, *change, is_stored);
@@ -79,7 +79,7 @@ impl Standbys {
         changes.into_iter().filter(is_unfinished).collect()
     }
 
-    /// Asks for leases of one term, until it is aborted. A complaint stays until the managers have ended the term.
+    /// Asks for leases of one epoch, until it is aborted. A complaint stays until the managers have ended the epoch.
     async fn renew(self: Arc<Self>, order: StandbyOrder) {
         let mut peer = TransferPeer::default();
         loop {
@@ -93,8 +93,8 @@ impl Standbys {
             if timeout(GRANT_TIMEOUT - RENEWAL_INTERVAL, &mut granted).await.is_err() {
                 tracing::warn!(volumes = ?order.volumes, "the standby grants no lease; asking the managers");
                 self.report(|facts| {
-                    facts.unanswered_terms.retain(|term| *term != order.term);
-                    facts.unanswered_terms.push(order.term);
+                    facts.unanswered_epochs.retain(|epoch| *epoch != order.epoch);
+                    facts.unanswered_epochs.push(order.epoch);
                 });
                 granted.await;
             }
@@ -104,18 +104,18 @@ impl Standbys {
 
     async fn ask(&self, order: &StandbyOrder, peer: &mut TransferPeer) -> Result<(), Error> {
         let mut client = peer.client(&*self.connector, &order.peer_node_id, &order.peer_address)?;
-        let (request, asked) = (LeaseRequest { standby_id: order.id.clone(), term: order.term }, Fence::now());
+        let (request, asked) = (LeaseRequest { standby_id: order.id.clone(), epoch: order.epoch }, Fence::now());
         timeout(LEASE / 2, client.renew_lease(request)).await??;
-        Ok(self.engine.volumes().extend_leases(&order.volumes, order.term, asked)?)
+        Ok(self.engine.volumes().extend_leases(&order.volumes, order.epoch, asked)?)
     }
 }
 
-/// Writes terms to the disk, and returns those that are there.
+/// Writes epochs to the disk, and returns those that are there.
 async fn store(volumes: Volumes, mut changes: LeaseChanges) -> LeaseChanges {
     let count = changes.len();
     let write = move || {
         changes.retain(|name, change| {
-            let stored = volumes.store_lease_term(name, *change);
+            let stored = volumes.store_lease_epoch(name, *change);
             stored.inspect_err(|error| tracing::debug!(%error, "the change of a lease is repeated")).is_ok()
         });
         changes

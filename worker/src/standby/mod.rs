@@ -1,7 +1,7 @@
-//! This node's part in standby copies. As the owner of volumes, it holds their lease (`lease`) and sends snapshots
+//! This node's part in standby copies. As the primary of volumes, it holds their lease (`lease`) and sends snapshots
 //! (`source`). As their standby, it grants that lease and pulls the snapshots (`copy`).
 //!
-//! Both go on with the orders of an earlier daemon, so they need no manager. Only a manager ends a copy or a term.
+//! Both go on with the orders of an earlier daemon, so they need no manager. Only a manager ends a copy or an epoch.
 
 mod copy;
 mod lease;
@@ -46,7 +46,7 @@ pub struct Standbys {
     copies: Mutex<BTreeMap<String, Arc<StandbyCopy>>>,
     sending: SendingPermits,
     hashing: SendingPermits,
-    /// A copy may have become kept content, which has to expire.
+    /// A copy may have become retained content, which has to expire.
     pub(crate) has_ended_copies: Notify,
 }
 
@@ -64,16 +64,16 @@ impl Standbys {
 
     /// Follows the assignments until the future is dropped.
     pub(crate) async fn run(self: Arc<Self>) {
-        tokio::join!(self.follow_terms(), self.follow_copies(), self.report_support());
+        tokio::join!(self.follow_epochs(), self.follow_copies(), self.report_support());
     }
 
-    /// Grants a lease to the owner of volumes.
+    /// Grants a lease to the primary of volumes.
     ///
     /// # Errors
     /// This node is not the caller's standby, or is about to take over.
     pub fn grant_lease(&self, caller: &NodeId, request: &LeaseRequest) -> Result<(), Status> {
         order_of(self.orders().incoming, &request.standby_id, caller)?;
-        let is_granted = self.copy(&request.standby_id).is_some_and(|copy| copy.grant(request.term));
+        let is_granted = self.copy(&request.standby_id).is_some_and(|copy| copy.grant(request.epoch));
         is_granted.then_some(()).ok_or_else(|| Status::unavailable("the standby grants no lease now"))
     }
 
@@ -92,7 +92,7 @@ impl Standbys {
         loop {
             let current = Arc::clone(&assigned.borrow_and_update());
             let StandbyOrders { outgoing, incoming } = orders_in(&current);
-            for (id, task) in Vec::from_iter(tasks.extract_if(.., |id, _| incoming.iter().all(|it| it.id != *id))) {
+            for (id, task) in Vec::from_iter(tasks.extract_if(.., |id, _| incoming.iter().all(|order| order.id != *id))) {
                 task.abort();
                 drop(task.await);
                 self.copies.lock().remove(&id);
@@ -106,7 +106,7 @@ impl Standbys {
             }
             let wanted = current.node().filter(|_| current.is_confirmed()).map(|node| {
                 let superseded = node.volumes.iter().filter(|claim| claim.superseded).map(|claim| claim.name.clone());
-                (BTreeSet::from_iter(outgoing.into_iter().chain(incoming).map(|it| it.id)), Vec::from_iter(superseded))
+                (BTreeSet::from_iter(outgoing.into_iter().chain(incoming).map(|order| order.id)), Vec::from_iter(superseded))
             });
             if let Some((ids, superseded)) = wanted.clone().filter(|_| wanted != applied) {
                 let volumes = self.engine.volumes().clone();
@@ -156,8 +156,8 @@ fn release(volumes: &Volumes, ids: &BTreeSet<String>, superseded: &[String]) -> 
 /// Ends all copies and leases of a node that has left its swarm. Call when its tasks have ended.
 pub(crate) async fn leave(volumes: Volumes) {
     let end = move || {
-        for name in volumes.lease_terms().keys() {
-            volumes.store_lease_term(name, LeaseChange::Lift)?;
+        for name in volumes.lease_epochs().keys() {
+            volumes.store_lease_epoch(name, LeaseChange::Lift)?;
             volumes.change_lease(name, LeaseChange::Lift, true)?;
         }
         release(&volumes, &BTreeSet::new(), &[])

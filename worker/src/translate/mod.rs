@@ -140,7 +140,7 @@ pub(crate) fn stack_limits(assignments: &Assignments) -> BTreeMap<String, StackL
         let policy = assigned.policy.clone().or(stack.map(|stack| v1::StackPolicy { stack, ..Default::default() }))?;
         let limits = StackLimits {
             name: policy.stack.clone(),
-            of_tokens: policy.of_tokens,
+            restricted: policy.restricted,
             memory_bytes: policy.quota(v1::QuotaKind::Memory),
             nano_cpus: policy.quota(v1::QuotaKind::Cpus).filter(|limit| *limit != u64::MAX),
         };

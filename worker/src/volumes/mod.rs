@@ -9,7 +9,7 @@ use std::time::Duration;
 use prost::Message as _;
 use skep_common::labels::BackupPlan;
 use skep_engine::{TaskContainer, VolumeClaims, VolumeInventory, Volumes};
-use skep_lifecycle::volume::STAMP_INTERVAL;
+use skep_lifecycle::volume::DATA_VERSION_INTERVAL;
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{MountType, NodeVolumes, VolumeClaim, VolumeFacts};
 use tokio::sync::watch;
@@ -28,7 +28,7 @@ const SPACE_STEP: u64 = 64 << 20;
 /// Size limit of a report in bytes. It is enough for some thousand volumes.
 const MAX_REPORT_BYTES: usize = 350 << 10;
 /// The most copies from before moves in a report, and the most incomplete ones. Each take at most a fifth of it.
-const MAX_KEPT: usize = 256;
+const MAX_RETAINED: usize = 256;
 /// The most anonymous volumes of ended tasks in a report. They take at most a tenth of it.
 const MAX_LEFT: usize = 256;
 /// Time between two checks whether such volumes have expired.
@@ -66,22 +66,22 @@ pub(crate) fn report(volumes: Volumes, facts: Facts) -> impl Future<Output = ()>
         tokio::join!(
             release,
             measure,
-            stamp(&volumes),
+            advance_data_versions(&volumes),
             review_anonymous(&volumes),
             follow(&volumes, &facts, &inventories, sizes.subscribe())
         );
     }
 }
 
-/// Advances the stamps. Apart from `follow`, so that no report waits for a write.
-async fn stamp(volumes: &Volumes) {
-    let (mut changes, mut due) = (volumes.changes(), Instant::now() + STAMP_INTERVAL);
+/// Advances the data versions. Apart from `follow`, so that no report waits for a write.
+async fn advance_data_versions(volumes: &Volumes) {
+    let (mut changes, mut due) = (volumes.changes(), Instant::now() + DATA_VERSION_INTERVAL);
     loop {
         let is_due = Instant::now() >= due;
         if is_due {
-            due = Instant::now() + STAMP_INTERVAL;
+            due = Instant::now() + DATA_VERSION_INTERVAL;
         }
-        volumes.advance_stamps(is_due).await;
+        volumes.advance_data_versions(is_due).await;
         let has_claims = volumes.claims().is_some_and(|claims| !claims.is_empty());
         tokio::select! {
             _ = changes.changed() => {}
@@ -148,10 +148,10 @@ async fn apply_plans(volumes: &Volumes, inventory: &VolumeInventory, claims: &Vo
 }
 
 fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
-    let kept = inventory.kept.iter().take(MAX_KEPT).map(|(name, at)| (name.clone(), at.as_ns())).collect();
+    let retained = inventory.retained.iter().take(MAX_RETAINED).map(|(name, at)| (name.clone(), at.as_ns())).collect();
     let left = inventory.left.clone().into_iter().take(MAX_LEFT).collect();
-    let mut report = NodeVolumes { removed: inventory.removed.clone(), kept, left, ..NodeVolumes::default() };
-    report.incomplete = inventory.incomplete.iter().take(MAX_KEPT).cloned().collect();
+    let mut report = NodeVolumes { removed: inventory.removed.clone(), retained, left, ..NodeVolumes::default() };
+    report.incomplete = inventory.incomplete.iter().take(MAX_RETAINED).cloned().collect();
     let mut bytes = report.encoded_len();
     for volume in &inventory.present {
         let (record, usage) = (&volume.record, sizes.get(&volume.record.name));
@@ -165,7 +165,7 @@ fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
             created_ns: record.created_ns,
             stack: record.labels.get(skep_proto::STACK_LABEL).map(|stack| format!("{stack:.64}")).unwrap_or_default(),
             is_plain: record.options.is_empty(),
-            stamp: record.stamp,
+            data_version: record.data_version,
             subvolume: volume.subvolume.clone().unwrap_or_default(),
         };
         // The entry of the map has a few bytes of its own.

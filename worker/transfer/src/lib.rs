@@ -15,7 +15,7 @@ mod blocks;
 mod receive;
 mod send;
 mod snapshot;
-mod stamp;
+mod fingerprint;
 #[cfg(test)]
 mod tests;
 mod walk;

@@ -15,7 +15,7 @@ use skep_proto::v1::tree_change::Kind;
 use skep_proto::v1::{NamedFile, RegularFile, SpecialFile, TreeChange, TreePiece};
 
 use crate::blocks::{self, BlockComparison, SentBlock};
-use crate::stamp::{Horizon, Stamp};
+use crate::fingerprint::{Horizon, Fingerprint};
 use crate::walk::{ENTRY_BYTES, Pinned, measure, unreadable};
 use crate::{Error, MAX_PIECE_BYTES, attributes};
 
@@ -50,7 +50,7 @@ pub struct TreeSender {
 
 #[derive(Debug, Default)]
 struct SentDirectory {
-    stamp: Option<Stamp>,
+    fingerprint: Option<Fingerprint>,
     entries: BTreeMap<OsString, SentEntry>,
 }
 
@@ -64,7 +64,7 @@ enum SentEntry {
 #[derive(Debug)]
 struct SentFile {
     number: u64,
-    stamp: Option<Stamp>,
+    fingerprint: Option<Fingerprint>,
     is_regular: bool,
     /// The receiver has it in its store. If not, the file has one name there.
     is_stored: bool,
@@ -177,7 +177,7 @@ impl SendingWalk<'_, '_> {
         let (opened, names) = pinned.open_directory(depth).map_err(unreadable(path))?;
         let mut old = std::mem::take(&mut sent.entries);
         // A change of its entries also changes the times of the copy.
-        let mut is_changed = sent.stamp != Some(Stamp::of(&pinned.metadata));
+        let mut is_changed = sent.fingerprint != Some(Fingerprint::of(&pinned.metadata));
         for name in names {
             let path = path.join(&name);
             let Some(entry) = pinned.entry(&name).map_err(unreadable(&path))? else { continue };
@@ -212,7 +212,7 @@ impl SendingWalk<'_, '_> {
         if is_changed {
             let attributes = attributes::read(opened.as_fd(), &pinned.metadata).map_err(unreadable(path))?;
             self.output.push(Kind::Directory(attributes))?;
-            sent.stamp = self.horizon.trusted(&pinned.metadata);
+            sent.fingerprint = self.horizon.trusted(&pinned.metadata);
         }
         self.require_unchanged(pinned, path)
     }
@@ -227,7 +227,7 @@ impl SendingWalk<'_, '_> {
         let mut file = match known {
             // Another name of a file that this pass has sent.
             Some(file) if file.pass == pass => file,
-            Some(file) if file.stamp == Some(Stamp::of(metadata)) => {
+            Some(file) if file.fingerprint == Some(Fingerprint::of(metadata)) => {
                 self.output.examined(ENTRY_BYTES + pinned.content_bytes())?;
                 file
             }
@@ -270,8 +270,8 @@ impl SendingWalk<'_, '_> {
             Vec::new()
         };
         self.require_unchanged(pinned, path)?;
-        let stamp = self.horizon.trusted(metadata);
-        Ok(SentFile { number, stamp, is_regular: metadata.is_file(), is_stored: true, pass: 0, blocks })
+        let fingerprint = self.horizon.trusted(metadata);
+        Ok(SentFile { number, fingerprint, is_regular: metadata.is_file(), is_stored: true, pass: 0, blocks })
     }
 
     fn regular(
@@ -294,7 +294,7 @@ impl SendingWalk<'_, '_> {
 
     fn require_unchanged(&self, pinned: &Pinned, path: &Path) -> Result<(), Error> {
         if self.kind == PassKind::Last
-            && Stamp::of(&pinned.current().map_err(unreadable(path))?) != Stamp::of(&pinned.metadata)
+            && Fingerprint::of(&pinned.current().map_err(unreadable(path))?) != Fingerprint::of(&pinned.metadata)
         {
             return Err(Error::Changed(path.to_owned()));
         }

@@ -19,7 +19,7 @@ use skep_proto::v1::{
 use tempfile::TempDir;
 
 use super::*;
-use crate::stamp::Horizon;
+use crate::fingerprint::Horizon;
 
 const BLOCK: u64 = 8 << 10;
 

@@ -199,8 +199,8 @@ mod tests {
 
     fn ok(user: &str, groups: &[&str]) -> (u32, u32, Vec<u32>, String) {
         let groups: Vec<String> = groups.iter().map(ToString::to_string).collect();
-        let it = resolve(user, &groups, PASSWD, GROUP).unwrap();
-        (it.uid, it.gid, it.groups, it.home)
+        let resolved = resolve(user, &groups, PASSWD, GROUP).unwrap();
+        (resolved.uid, resolved.gid, resolved.groups, resolved.home)
     }
 
     #[test]
@@ -251,8 +251,8 @@ mod tests {
 
     #[test]
     fn an_image_without_accounts() {
-        let it = resolve("", &[], b"", b"").unwrap();
-        assert_eq!((it.uid, it.gid, it.groups, it.home.as_str()), (0, 0, vec![0], "/"));
+        let resolved = resolve("", &[], b"", b"").unwrap();
+        assert_eq!((resolved.uid, resolved.gid, resolved.groups, resolved.home.as_str()), (0, 0, vec![0], "/"));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod architecture;
 mod arrows;
 mod client;
+mod closures;
 mod commands;
 mod cycles;
 mod docs;
@@ -31,6 +32,7 @@ pub(crate) fn check(world: &World) -> Findings {
     let mut errors = Vec::new();
     errors.extend(arrows::check(world));
     errors.extend(client::check(world));
+    errors.extend(closures::check(world));
     errors.extend(commands::check(world));
     errors.extend(cycles::check(world));
     errors.extend(layers::check(world));

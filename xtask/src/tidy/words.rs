@@ -4,19 +4,15 @@ use crate::world::World;
 
 /// Banned words, and what to write instead. In names, `last_words` and `LastWords` count as "last words".
 const BANNED: &[(&str, &str)] = &[
-    ("a floating address", "a floating IP"),
-    ("a stamp", "a data version, a fingerprint"),
     ("afresh", "again, from scratch"),
     ("amendment", "automatic revision"),
     ("amendments", "automatic revisions"),
     ("anew", "again, or a verb such as \"recreate\""),
     ("bury", "remove, reap"),
-    ("cluster facility", "cluster backend"),
     ("dispensable", "a name that states the condition"),
     ("everything works", "everything is healthy"),
     ("facilities", "backends"),
-    ("facility trait", "backend trait"),
-    ("facility traits", "backend traits"),
+    ("facility", "backend"),
     ("farewell", "the last message, the last assignment"),
     ("figure", "metric, number, result"),
     ("figures", "metrics, numbers, results"),
@@ -24,6 +20,7 @@ const BANNED: &[(&str, &str)] = &[
     ("flawed", "failing"),
     ("flawless", "healthy"),
     ("flaws", "failed checks"),
+    ("floating address", "floating IP"),
     ("floating addresses", "floating IPs"),
     ("give birth", "spawn, fork"),
     ("goodbye", "the close message, stop"),
@@ -36,8 +33,6 @@ const BANNED: &[(&str, &str)] = &[
     ("in the clear", "unencrypted"),
     ("in vain", "without success, timed out"),
     ("is calm", "a name that states the condition"),
-    ("its stamp", "its data version"),
-    ("kept content", "retained content"),
     ("kept copies", "retained copies"),
     ("kept copy", "retained copy"),
     ("laid at", "attributed to"),
@@ -62,6 +57,7 @@ const BANNED: &[(&str, &str)] = &[
     ("put right", "repair"),
     ("site of a task", "volume affinity"),
     ("skep s program", "Skep's binary"),
+    ("stamp", "data version, fingerprint, timestamp"),
     ("stamps", "data versions"),
     ("standing", "traffic state, state"),
     ("standings", "traffic states"),
@@ -72,8 +68,6 @@ const BANNED: &[(&str, &str)] = &[
     ("task is proven", "task is verified"),
     ("tasks are proven", "tasks are verified"),
     ("the book", "the documentation"),
-    ("the floating address", "the floating IP"),
-    ("the stamp", "the data version"),
     ("this program", "this binary, Skep, the CLI"),
     ("trial", "canary"),
     ("trials", "canaries, scenarios"),
@@ -91,10 +85,21 @@ const BANNED: &[(&str, &str)] = &[
 
 /// Where a banned word has another meaning: the word, and a part of the path or of the line.
 const EXCEPTIONS: &[(&str, &str)] = &[
+    // Syslog has facilities.
+    ("facility", "log_driver.rs"),
+    ("facility", "worker/runtime/src/output.rs"),
+    ("facility", "worker/runtime/src/shim/forward.rs"),
     // The HTML element.
     ("figure", "figure.chart"),
+    // The key in the settings file, the former flag, and the address of a floating IP.
+    ("floating address", "floating-address"),
+    ("floating address", "&floating, address"),
+    ("floating address", "floating.address"),
+    ("floating address", "&floating, address"),
     // A field of the crate procfs.
     ("processor", "stat.processor"),
+    // A tag of stored restic snapshots.
+    ("stamp", "volume-stamp="),
     // Deserializers use serde's trait `Visitor`.
     ("visitor", "cli/compose/src/model/read.rs"),
     ("visitor", "daemon/api/src/protocol/"),

@@ -34,16 +34,16 @@ pub(crate) async fn ls(client: &Client, args: LsArgs) -> Result<()> {
     let containers = client.containers().list(&options).await?;
     let (args, length) = (&args.list, args.list.max_chars(MAX_COMMAND));
     let mut table = Table::new(&containers);
-    table.column("ID", "CONTAINER ID", |it| it.id.as_deref().map(|id| args.id(id))).low_priority();
-    table.column("Image", "IMAGE", |it| it.image.as_deref().map(|name| image(name, args))).shortens_to(14).keeps_end();
-    table.column("Command", "COMMAND", |it| command(it, length)).low_priority().grows_from(MAX_COMMAND);
-    table.column("CreatedAt", "CREATED AT", |it| human::date_unix(it.created.unwrap_or(0))).hidden();
-    table.column("RunningFor", "CREATED", |it| human::ago_unix(it.created.unwrap_or(0))).low_priority();
-    table.column("Status", "STATUS", |it| &it.status).essential().shortens_to(16).tone(Tone::of_state);
-    table.column("State", "STATE", |it| it.state).hidden();
-    table.column("Ports", "PORTS", |it| it.ports.iter().flatten().map(port).join(", ")).shortens_to(21);
+    table.column("ID", "CONTAINER ID", |container| container.id.as_deref().map(|id| args.id(id))).low_priority();
+    table.column("Image", "IMAGE", |container| container.image.as_deref().map(|name| image(name, args))).shortens_to(14).keeps_end();
+    table.column("Command", "COMMAND", |container| command(container, length)).low_priority().grows_from(MAX_COMMAND);
+    table.column("CreatedAt", "CREATED AT", |container| human::date_unix(container.created.unwrap_or(0))).hidden();
+    table.column("RunningFor", "CREATED", |container| human::ago_unix(container.created.unwrap_or(0))).low_priority();
+    table.column("Status", "STATUS", |container| &container.status).essential().shortens_to(16).tone(Tone::of_state);
+    table.column("State", "STATE", |container| container.state).hidden();
+    table.column("Ports", "PORTS", |container| container.ports.iter().flatten().map(port).join(", ")).shortens_to(21);
     table.column("Names", "NAMES", names).essential().shortens_to(18);
-    table.labels(|it| it.labels.as_ref());
+    table.labels(|container| container.labels.as_ref());
     table.column("Networks", "NETWORKS", networks).hidden();
     table.column("Mounts", "MOUNTS", mounts).hidden();
     table.print(args)
@@ -74,7 +74,7 @@ fn networks(container: &ContainerSummary) -> String {
 /// The names of the volumes, and the sources of other mounts.
 fn mounts(container: &ContainerSummary) -> String {
     let mounts = container.mounts.iter().flatten();
-    mounts.filter_map(|it| it.name.as_deref().filter(|name| !name.is_empty()).or(it.source.as_deref())).join(",")
+    mounts.filter_map(|mount| mount.name.as_deref().filter(|name| !name.is_empty()).or(mount.source.as_deref())).join(",")
 }
 
 fn port(port: &PortSummary) -> String {

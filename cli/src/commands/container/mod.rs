@@ -91,10 +91,10 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> Result<()> {
     let name = args.container;
     let found = client.containers().get(&name).await;
     // A name such as `db` is also the beginning of some ids.
-    let is_named = |it: &ContainerInspectResponse| {
-        it.name.as_deref().and_then(|own| own.strip_prefix('/')) == Some(name.as_str()) || name.len() >= SHORT_ID
+    let is_named = |container: &ContainerInspectResponse| {
+        container.name.as_deref().and_then(|own| own.strip_prefix('/')) == Some(name.as_str()) || name.len() >= SHORT_ID
     };
-    if !found.as_ref().is_ok_and(|it| is_named(it) || !it.id().starts_with(&name))
+    if !found.as_ref().is_ok_and(|container| is_named(container) || !container.id().starts_with(&name))
         && let Ok(service) = client.services().get(&name).await
         && service.spec.name() == name
     {

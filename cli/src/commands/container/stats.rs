@@ -15,14 +15,14 @@ pub(super) async fn resources(client: &Client, containers: &[String], format: Op
     let readings = try_join_all(containers.iter().map(|container| client.containers().stats(container))).await?;
     // The fields have the names of `docker stats`.
     let mut table = Table::new(&readings);
-    table.column("ID", "CONTAINER ID", |it| it.id.as_deref().map(human::short_id)).low_priority();
+    table.column("ID", "CONTAINER ID", |stats| stats.id.as_deref().map(human::short_id)).low_priority();
     table.column("Name", "NAME", name).essential().shortens_to(16);
     table.column("CPUPerc", "CPU %", cpu).essential();
-    table.column("MemUsage", "MEM USAGE / LIMIT", |it| memory(it).map(human::binary_size).join(" / ")).essential();
-    table.column("MemPerc", "MEM %", |it| percent(memory(it)));
+    table.column("MemUsage", "MEM USAGE / LIMIT", |stats| memory(stats).map(human::binary_size).join(" / ")).essential();
+    table.column("MemPerc", "MEM %", |stats| percent(memory(stats)));
     table.column("NetIO", "NET I/O", network);
     table.column("BlockIO", "BLOCK I/O", blocks);
-    table.column("PIDs", "PIDS", |it| it.pids_stats.as_ref().and_then(|pids| pids.current).unwrap_or(0));
+    table.column("PIDs", "PIDS", |stats| stats.pids_stats.as_ref().and_then(|pids| pids.current).unwrap_or(0));
     table.print_as(format)
 }
 
@@ -37,7 +37,7 @@ pub(super) async fn processes(
     let (titles, rows) = (top.titles.unwrap_or_default(), top.processes.unwrap_or_default());
     if matches!(format, None | Some("" | "table")) {
         let rows: Vec<Vec<String>> =
-            rows.iter().map(|row| row.iter().map(|it| table::one_line(it)).collect()).collect();
+            rows.iter().map(|row| row.iter().map(|cell| table::one_line(cell)).collect()).collect();
         // Like `ps`, cut long commands at the edge of a terminal.
         let text = match output::terminal_width().filter(|_| format.is_none()) {
             Some(width) => table::narrow(titles, rows, width),

@@ -1,7 +1,7 @@
 //! Takes over the swarm of a manager of Docker.
 
 use anyhow::Result;
-use skep_api::facilities::Refused;
+use skep_api::backends::Refused;
 use skep_client::Client;
 use skep_migrate::swarm::{Import, ObjectCounts, Store};
 use skep_model::import::ImportRequest;

@@ -161,9 +161,9 @@ fn awaited_job(task: &str) -> String {
 fn reason_to_stay(task: &Task, all: &[Task]) -> String {
     let name = task.name.rsplit_once('.').map_or(task.name.as_str(), |(slot, _)| slot);
     let is_wanted = |task: &Task| matches!(task.desired_state, TaskState::READY | TaskState::RUNNING);
-    let in_slot = all.iter().filter(|it| it.service_id == task.service_id && it.slot == task.slot && it.id != task.id);
-    let failed = in_slot.clone().filter(|it| it.created_at > task.created_at && !it.status.err.is_empty());
-    match (in_slot.clone().find(|it| is_wanted(it)), failed.max_by_key(|it| it.created_at.clone())) {
+    let in_slot = all.iter().filter(|other| other.service_id == task.service_id && other.slot == task.slot && other.id != task.id);
+    let failed = in_slot.clone().filter(|other| other.created_at > task.created_at && !other.status.err.is_empty());
+    match (in_slot.clone().find(|other| is_wanted(other)), failed.max_by_key(|other| other.created_at.clone())) {
         _ if !is_wanted(task) || task.slot == 0 => format!("{name} is stopping"),
         (Some(_), Some(failed)) => format!("{name} waits for its successor: {}", failed.status.err),
         (Some(next), None) if next.status.state != TaskState::READY => {

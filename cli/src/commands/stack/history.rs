@@ -31,15 +31,15 @@ pub(super) async fn ls(client: &Client, args: &ListArgs) -> Result<()> {
         .low_priority();
     let follows = stacks.iter().any(|stack| stack.source.is_some());
     table.column("Source", "FOLLOWS", |stack| stack.source.as_ref().map(SourceDetails::location)).shown_if(follows);
-    table.column("LastPoll", "LAST POLL", |stack| stack.source.as_ref().map(last_poll)).shown_if(follows);
+    table.column("LastPoll", "LAST POLL", |stack| stack.source.as_ref().map(|source| last_poll(source, &stack.revisions))).shown_if(follows);
     if let Some(health) = HealthColumn::read(client, args).await {
         health.add_to(&mut table, SubjectKind::Stack, |stack| &stack.name);
     }
     table.print(args)
 }
 
-fn last_poll(source: &SourceDetails) -> String {
-    let result = if source.poll_error.is_empty() { source.summary() } else { "failed".to_owned() };
+fn last_poll(source: &SourceDetails, revisions: &[RevisionDetails]) -> String {
+    let result = if source.poll_error.is_empty() { source.summary(revisions) } else { "failed".to_owned() };
     format!("{}: {result}", human::ago(&source.polled_at))
 }
 
@@ -76,7 +76,7 @@ pub(super) async fn print(client: &Client, stack: &str, format: Option<&str>) ->
     let found = client.stacks().get(stack).await?;
     let revisions = &found.revisions;
     if let Some(source) = found.source.as_ref().filter(|_| matches!(format, None | Some("table"))) {
-        output::line(format!("Syncs with {}; last poll {}", source.location(), last_poll(source)))?;
+        output::line(format!("Syncs with {}; last poll {}", source.location(), last_poll(source, revisions)))?;
     }
     match format {
         None | Some("table") if revisions.is_empty() => {
@@ -102,7 +102,7 @@ fn describe(revision: &RevisionDetails, histories: &ServiceHistories, width: usi
     }
     let mut result = tone_of_state(word(revision.result)).paint(word(revision.result));
     if revision.monitored_until.is_some() {
-        result.push_str(", and still monitored for failures");
+        result.push_str(", in its monitoring period");
     } else if revision.failed_late {
         result.push_str(" after it was deployed");
     }

@@ -135,7 +135,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 async fn inspect(client: &Client, volumes: &[String], format: Option<&str>) -> Result<()> {
     let Err(error) = batch::inspect(client, ObjectKind::Volume, volumes, format).await else { return Ok(()) };
     let known = of_swarm(client).await.unwrap_or_default();
-    let is_local = |volume: &SwarmVolume| volume.is_here && volume.state != VolumeState::Kept;
+    let is_local = |volume: &SwarmVolume| volume.is_here && volume.state != VolumeState::Retained;
     let is_elsewhere = |name: &String| !known.iter().any(|volume| is_local(volume) && volume.name == *name);
     let is_meant = |volume: &&SwarmVolume| {
         volume.state == VolumeState::Ready && volumes.contains(&volume.name) && is_elsewhere(&volume.name)

@@ -16,7 +16,7 @@ pub(super) struct NamedCopy<'a> {
 impl NamedCopy<'_> {
     fn is(self, volume: &SwarmVolume) -> bool {
         volume.name == self.name
-            && volume.state != VolumeState::Kept
+            && volume.state != VolumeState::Retained
             && self.node.map_or(volume.is_here, |node| volume.node == node || volume.node_id == node)
     }
 

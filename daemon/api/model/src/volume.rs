@@ -262,5 +262,6 @@ pub enum VolumeState {
     /// Tasks use the volume of another node.
     Copy,
     /// The content from before a move. No container can mount it, and its node removes it after a day.
-    Kept,
+    #[serde(rename = "kept")]
+    Retained,
 }

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use http::HeaderMap;
 use skep_common::Hinted;
-use skep_plan::access::{Denial, ImageSource, Permit, grants, registry_host};
 use skep_proto::v1::{GrantKind, ServiceSpec};
+use skep_admission::access::{Denial, ImageSource, Permit, grants};
+use skep_domain::tags::registry_host;
 
-use crate::facilities::ImageResolver;
+use crate::backends::ImageResolver;
 use crate::images::registries;
 use crate::{ApiError, Swarm};
 
@@ -55,7 +56,7 @@ pub(crate) fn login(
 /// The names of a service's image and of those that it mounts, without tags.
 fn repositories(spec: &ServiceSpec) -> BTreeSet<String> {
     let images = skep_proto::image::all(spec.task().container());
-    images.iter().map(|it| skep_plan::access::repository(&it.image)).collect()
+    images.iter().map(|image| skep_admission::access::repository(&image.image)).collect()
 }
 
 /// The refusal of an image that neither the swarm nor its registry has.
@@ -81,7 +82,7 @@ pub(crate) async fn image(
         && registry_host(name).is_some()
         && resolver.is_registry_closed(name).await
     {
-        return Err(grants::missing(stack, GrantKind::Image, &skep_plan::access::repository(name)).into());
+        return Err(grants::missing(stack, GrantKind::Image, &skep_admission::access::repository(name)).into());
     }
     if source == ImageSource::Unconfirmed
         && let Err(error) = confirm.await

@@ -12,16 +12,16 @@ use parking_lot::Mutex;
 use skep_budget::Account;
 use skep_common::Hinted;
 use skep_common::token::{self, TokenText};
-use skep_plan::access::tokens::Credential;
-use skep_plan::access::{Permit, is_unlimited};
 use tokio::sync::Notify;
+use skep_admission::access::tokens::Credential;
+use skep_admission::access::{Permit, is_unlimited};
 
 use super::attempts::{Attempts, WINDOW};
 use super::audit::AuditLog;
 use super::budget::{self, RequestTurn};
 use super::connection::ConnectionHandle;
 use super::limited::Limiter;
-use crate::facilities::Authority;
+use crate::backends::Authority;
 use crate::protocol::caller::{Caller, ClientOrigin};
 use crate::protocol::lists::ListTurns;
 use crate::routes::route::{On, Route};
@@ -124,7 +124,7 @@ impl Gate {
         while !self.clients.lock().proven.is_empty() {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let proven = &mut self.clients.lock().proven;
-            invalid.iter().filter_map(|key| proven.remove(key)).flatten().for_each(|it| it.close());
+            invalid.iter().filter_map(|key| proven.remove(key)).flatten().for_each(|connection| connection.close());
             proven.retain(|_, connections| connections.iter().any(ConnectionHandle::is_open));
             invalid = proven.keys().filter(|key| self.authority.authenticate(&key.1).is_none()).cloned().collect();
         }
@@ -209,7 +209,7 @@ impl Gate {
             (Bearer::Token(text), _) => Ok(Credential::Token(text.digest().into())),
         };
         // The limit does not apply to valid tokens: an attacker at the same address could otherwise block a pipeline.
-        let is_known = credential.as_ref().is_ok_and(|it| self.authority.authenticate(it).is_some());
+        let is_known = credential.as_ref().is_ok_and(|credential| self.authority.authenticate(credential).is_some());
         if !is_known && !self.clients.lock().attempts.allow(connection.origin.source(), Instant::now()) {
             tokio::time::sleep(PENALTY).await;
             return Err(ApiError::new(
@@ -227,7 +227,7 @@ impl Gate {
                 .ok_or_else(|| unauthenticated("the token is unknown, revoked or expired"))
         };
         // A request that waits keeps no state, and gets the rights that hold at its turn.
-        let (is_limited, account) = principal().map(|it| (!is_unlimited(it.permit.rights()), it.account))?;
+        let (is_limited, account) = principal().map(|principal| (!is_unlimited(principal.permit.rights()), principal.account))?;
         self.clients.lock().register(connection, (account.clone(), credential.clone()))?;
         self.connected.notify_one();
         if is_limited {

@@ -10,10 +10,10 @@ use skep_model::access::{
     AuditQuery, AuditRecord, CallerIdentity, GrantChange, GrantSet, NewToken, QuotaChange, QuotaSummary, TokenRequest,
     TokenRights, TokenRole, TokenSummary,
 };
-use skep_plan::access::quotas;
-use skep_plan::access::tokens::Credential;
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{self, AccessRole, GrantKind};
+use skep_admission::access::tokens::Credential;
+use skep_admission::access::quotas;
 
 use super::gate::Gate;
 use crate::protocol::body::JsonBody;
@@ -34,8 +34,8 @@ pub(crate) async fn whoami(swarm: Swarm) -> Json<CallerIdentity> {
     let all = v1::Rights { role: AccessRole::Admin.into(), all_stacks: true, ..v1::Rights::default() };
     Json(CallerIdentity {
         name: swarm.caller.name.clone(),
-        rights: rights_out(principal.map_or(&all, |it| it.permit.rights())),
-        expires_at: principal.and_then(|it| it.expires_at).map(|at| rfc3339(at.as_ns())),
+        rights: rights_out(principal.map_or(&all, |principal| principal.permit.rights())),
+        expires_at: principal.and_then(|principal| principal.expires_at).map(|at| rfc3339(at.as_ns())),
     })
 }
 
@@ -134,7 +134,7 @@ pub(crate) async fn change_grants(
 ) -> Result<StatusCode, ApiError> {
     let (add, remove) = (grants_in(change.add), grants_in(change.remove));
     let summary: Vec<_> =
-        add.iter().map(|it| format!("+{}", it.value)).chain(remove.iter().map(|it| format!("-{}", it.value))).collect();
+        add.iter().map(|grant| format!("+{}", grant.value)).chain(remove.iter().map(|grant| format!("-{}", grant.value))).collect();
     swarm.caller.note_object(&summary.join(" "), Some(&stack));
     swarm.control().await?.change_grants(swarm.call(v1::ChangeGrantsRequest { stack, add, remove })).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -150,11 +150,13 @@ pub(crate) async fn list_quotas(swarm: Swarm) -> Result<Json<Vec<QuotaSummary>>,
     let summary = |view: v1::QuotaView| QuotaSummary {
         kind: quotas::name(view.kind()),
         limit: Some(view.limit).filter(|limit| *limit < quotas::UNLIMITED),
-        used: Some(view.used).filter(|_| view.kind() != v1::QuotaKind::Disk),
+        used: view.used,
         default: view.is_default,
         stack: view.stack,
     };
-    Ok(Json(views.into_iter().map(summary).collect()))
+    // A leader with an earlier version also lists disk quotas.
+    let known = views.into_iter().filter(|view| v1::QuotaKind::try_from(view.kind).is_ok());
+    Ok(Json(known.map(summary).collect()))
 }
 
 /// Sets and resets quotas of a stack.

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use procfs::{Current as _, Meminfo};
 use skep_budget::Budget;
 use skep_build::{
-    Built, Execution, Facilities, Options, Outgoing, Output, Plan, Printer, Progress, Repository, StepNetwork, context,
+    Built, Execution, BuildBackend, Options, Outgoing, Output, Plan, Printer, Progress, Repository, StepNetwork, context,
 };
 use skep_engine::{BuildStep, StepLimits, spec};
 use skep_image::{Digest, Limits, Platform, Pruned, Reference, Store, Workspace};
@@ -25,7 +25,7 @@ use super::download::download;
 use super::git;
 use super::owner::BuildOwner;
 use crate::buildkit::active::ActiveBuilds;
-use crate::facilities::Upload;
+use crate::backends::Upload;
 use crate::protocol::pipe;
 use crate::{ApiError, Images};
 
@@ -105,7 +105,7 @@ impl Builder {
     ) -> Result<BuildContext, ApiError> {
         let workspace = self.workspace().await?;
         let (directory, is_whole) = fetch_files(&workspace, url, client).await?;
-        spawn_blocking(move || {
+        skep_budget::blocking(move || {
             if is_whole {
                 return prepared(workspace, directory, &dockerfile);
             }
@@ -145,20 +145,6 @@ impl Builder {
         let published = self.images.publish_names_for(stack, token_stack, &built.id, &built.names, ImageNaming::Made);
         published.await.map_err(|error| skep_build::Error::Invalid(error.message))?;
         Ok(built)
-    }
-
-    /// Ends the work of a token when the disk is too full for it.
-    pub(super) async fn sparing_disk<T, E>(
-        &self,
-        work: impl Future<Output = Result<T, E>>,
-        convert: fn(skep_engine::Error) -> E,
-    ) -> Result<T, E> {
-        let containers = self.images.engine.containers();
-        tokio::select! {
-            biased;
-            error = containers.disk_shortage(), if self.owner.permit.is_some() => Err(convert(error)),
-            result = work => result,
-        }
     }
 
     /// The file system of an image, for sending single files.
@@ -226,7 +212,7 @@ pub(crate) async fn fetch_files(
     let path = directory.join(SINGLE_FILE);
     download(url, &path, None).await.map_err(ApiError::bad_request)?;
     let workspace = Arc::clone(workspace);
-    spawn_blocking(move || {
+    skep_budget::blocking(move || {
         let file = std::fs::File::open(&path).map_err(ApiError::internal)?;
         let is_archive = skep_image::is_archive(&file).map_err(ApiError::internal)?;
         if is_archive { Ok((extract(&workspace, file, &Limits::default())?, true)) } else { Ok((directory, false)) }
@@ -246,7 +232,7 @@ async fn checkout(
     git::checkout(repository, access, &scratch, to).await.map_err(io::Error::other)
 }
 
-/// The node's facilities for builds.
+/// The node's backend for builds.
 struct Sandbox {
     owner: BuildOwner,
     /// The stack whose token has built an image that this build reads.
@@ -266,7 +252,7 @@ fn step_limits(limits: &skep_build::Limits, token_stack: Option<String>) -> Step
         memory_bytes: limits.memory.into_iter().chain(most).min(),
         memory_swap: limits.memory_swap.filter(|_| !is_of_token),
         pids: is_of_token.then_some(TOKEN_PIDS),
-        token_stack,
+        restricted_stack: token_stack,
         nano_cpus: limits.nano_cpus,
         cpu_shares: limits.cpu_shares,
         cpuset_cpus: limits.cpuset_cpus.clone(),
@@ -279,7 +265,7 @@ fn step_limits(limits: &skep_build::Limits, token_stack: Option<String>) -> Step
     StepLimits { resources, ulimits: limits.ulimits.iter().map(ulimit).collect(), shm_size: limits.shm_size }
 }
 
-impl Facilities for Sandbox {
+impl BuildBackend for Sandbox {
     fn merge(&self, layers: &[PathBuf], upper: &Path, work: &Path) -> io::Result<OwnedFd> {
         skep_runtime::merge(layers, upper, work)
     }

@@ -17,7 +17,7 @@ use super::session::Session;
 use super::state::Build;
 use crate::ApiError;
 use crate::build::client::BuildClient;
-use crate::facilities::Upload;
+use crate::backends::Upload;
 
 /// How long a call waits for its build or session, which are registered over other connections.
 const SESSION_WAIT: Duration = Duration::from_secs(30);

@@ -23,7 +23,7 @@ use super::session::SESSION_HEADER;
 use super::state::Build;
 use crate::build::builder::Builder;
 use crate::build::options::allows_host_network;
-use crate::facilities::BoxStream;
+use crate::backends::BoxStream;
 
 /// Bytes that wait to be sent in a session: the default window of HTTP/2.
 const SESSION_BUFFER: usize = 64 << 10;

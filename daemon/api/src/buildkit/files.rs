@@ -20,7 +20,7 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Request, Status};
 
 use super::session::{MAX_MESSAGE, Session};
-use crate::facilities::Upload;
+use crate::backends::Upload;
 use crate::protocol::file_mode;
 use crate::protocol::params::RESERVED;
 

@@ -15,7 +15,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::control::{ControlService, worker};
 use super::state::Build;
 use super::{definition, describe};
-use crate::facilities::BoxStream;
+use crate::backends::BoxStream;
 
 /// Header with the id of the build that a call belongs to.
 const BUILD: &str = "buildkit-controlapi-buildid";

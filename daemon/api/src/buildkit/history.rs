@@ -13,7 +13,7 @@ use tokio_stream::wrappers::BroadcastStream;
 use tonic::Status;
 
 use super::progress::now;
-use crate::facilities::BoxStream;
+use crate::backends::BoxStream;
 
 /// Number of builds that are kept, the same as in BuildKit.
 const MAX_RECORDS: usize = 50;

@@ -24,7 +24,7 @@ use super::state::Build;
 use crate::ApiError;
 use crate::build::builder::Builder;
 use crate::build::options::{allows_host_network, list, object};
-use crate::facilities::Upload;
+use crate::backends::Upload;
 use crate::images::SharedBody;
 use crate::protocol::body;
 use crate::protocol::params::Params;

@@ -12,7 +12,7 @@ use skep_runtime::ContainerSpec;
 
 use super::endpoints::{ContainerNetwork, addresses, local_network, mac, plain_network};
 use crate::ApiError;
-use crate::facilities::Cluster;
+use crate::backends::Cluster;
 
 /// Describes the node's containers. Handlers that need only a container's record ask the engine instead.
 #[derive(Clone)]

@@ -21,7 +21,8 @@ use skep_proto::v1::{self, Driver, LocalContainer, LogBatch, LogLine, LogOptions
 use skep_runtime::{LineGrouping, LinePattern};
 use tokio_util::sync::CancellationToken;
 
-use crate::facilities::{BoxStream, TaskLogs};
+use crate::backends::{BoxStream, TaskLogs};
+use crate::protocol::caller::Caller;
 use crate::protocol::clock;
 use crate::protocol::params::{Params, Path, RESERVED};
 use crate::swarm::state::NodeSwarm;
@@ -95,16 +96,18 @@ fn options(params: &Params) -> Result<LogOptions, ApiError> {
 }
 
 /// Parses the query parameters for tasks, which have Skep's own two as well.
-fn task_options(params: &Params) -> Result<LogOptions, ApiError> {
+fn task_options(params: &Params, caller: &Caller) -> Result<LogOptions, ApiError> {
     let (options, grep) = (options(params)?, params.text("grep").to_owned());
     if !grep.is_empty() {
-        LinePattern::new(&grep).map_err(|error| ApiError::bad_request(format!("invalid pattern: {error}")))?;
+        skep_budget::aside(|| LinePattern::new(&grep))
+            .map_err(|error| ApiError::bad_request(format!("invalid pattern: {error}")))?;
     }
     Ok(LogOptions {
         // `docker service logs` fails at the first line of a task that it can't inspect, so a client has to ask.
         history: params.flag("history") || !grep.is_empty(),
         follow: options.follow && !(1..=clock::now_ns()).contains(&options.until_ns),
         grep,
+        account: caller.account().unwrap_or_default().to_owned(),
         ..options
     })
 }
@@ -148,7 +151,7 @@ impl Gaps {
     fn take(&mut self, batch: &mut LogBatch) -> Vec<u8> {
         let mut notes = Vec::new();
         let name = |id: &String| self.nodes.get(id).unwrap_or(id).clone();
-        if let Some(mut beginning) = batch.beginning.take().filter(|it| it.at_ns > self.complete_since_ns) {
+        if let Some(mut beginning) = batch.beginning.take().filter(|beginning| beginning.at_ns > self.complete_since_ns) {
             beginning.at_ns = beginning.at_ns.min(clock::now_ns());
             let (time, node) = (Self::time(beginning.at_ns), name(&beginning.node_id));
             notes.push(format!("the log is complete only since {time}: node {node} has removed older lines"));
@@ -219,7 +222,7 @@ async fn of_tasks(
     service: Option<&v1::Service>,
     tty: bool,
 ) -> Result<Response, ApiError> {
-    let (options, service_id) = (task_options(&params)?, service.map(|service| service.id().to_owned()));
+    let (options, service_id) = (task_options(&params, &swarm.caller)?, service.map(|service| service.id().to_owned()));
     let gaps = match options.history {
         true => Some(Gaps::new(&swarm.list_nodes().await?, &options, service)),
         false => None,

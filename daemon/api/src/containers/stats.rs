@@ -18,7 +18,7 @@ use skep_proto::v1::LocalContainer;
 use tokio_util::sync::CancellationToken;
 
 use crate::ApiError;
-use crate::facilities::NodeInfo;
+use crate::backends::NodeInfo;
 use crate::protocol::clock;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::stream::json_stream;

@@ -4,10 +4,10 @@ use bollard_stubs::models;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skep_model::service::{Progress, Revision, ScalingStep, Service, TaskProgress, UnplacedTask};
-use skep_plan::defaults;
-use skep_plan::rollout::{self, Rollout};
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{self, service_spec::Mode};
+use skep_domain::rollout::{Rollout, self};
+use skep_domain::defaults;
 
 use super::network::Networks;
 use super::{
@@ -284,7 +284,7 @@ pub fn history_out(service: &v1::Service) -> Vec<Revision> {
         scaling_steps: service
             .scaling_steps
             .iter()
-            .filter(|it| it.revision == revision.revision)
+            .filter(|step| step.revision == revision.revision)
             .map(step_out)
             .collect(),
     });

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
 
-use crate::facilities::BoxStream;
+use crate::backends::BoxStream;
 use crate::protocol::clock;
 
 /// Number of events in the history, the same as in Docker.

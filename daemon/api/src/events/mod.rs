@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use skep_proto::time::UnixTime;
 use tokio_util::sync::CancellationToken;
 
-use super::facilities::BoxStream;
+use super::backends::BoxStream;
 use super::{ApiError, Event, EventHub, EventKind, Scope, images};
 use crate::protocol::clock;
 use crate::protocol::filters::Filters;

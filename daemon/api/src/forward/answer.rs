@@ -27,7 +27,7 @@ use tokio_util::io::StreamReader;
 use super::entries::{Owners, is_id};
 use super::forwarder::Forwarder;
 use crate::ApiError;
-use crate::facilities::EngineNode;
+use crate::backends::EngineNode;
 use crate::protocol::query::parameter;
 use crate::routes::route::{Forwarding, Reply, Route, TimeLimit};
 use crate::routes::target::Target;

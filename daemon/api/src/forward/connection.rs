@@ -20,7 +20,7 @@ use super::answer::{self, Expected};
 use super::forwarder::Forwarder;
 use crate::containers::attach::{LINGER, copy_streams};
 use crate::containers::exec::{DELIVERED, RELAY};
-use crate::facilities::EngineNode;
+use crate::backends::EngineNode;
 use crate::system::unsupported::page_not_found;
 use crate::{ApiError, ApiVersion};
 

@@ -13,7 +13,7 @@ use skep_model::volume::Volume;
 use skep_proto::id::is_container_id;
 
 use super::forwarder::Forwarder;
-use crate::facilities::EngineNode;
+use crate::backends::EngineNode;
 use crate::protocol::clock;
 use crate::{Event, EventKind, Scope};
 

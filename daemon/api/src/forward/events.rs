@@ -22,7 +22,7 @@ use super::connection::forward;
 use super::entries;
 use super::forwarder::Forwarder;
 use super::lists::{NODE_LABEL, failure};
-use crate::facilities::{BoxStream, EngineNode};
+use crate::backends::{BoxStream, EngineNode};
 use crate::protocol::clock;
 use crate::protocol::query::{change_filters, has_parameter, parameter, set_parameter, take_filter};
 use crate::protocol::stream::json_stream;

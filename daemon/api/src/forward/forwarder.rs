@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use crate::ApiError;
-use crate::facilities::OtherNodes;
+use crate::backends::OtherNodes;
 use crate::routes::route::Route;
 
 /// The most processes of other nodes' containers whose node is remembered.

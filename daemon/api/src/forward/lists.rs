@@ -16,7 +16,7 @@ use super::connection::{document, get};
 use super::entries::{self, MAX_ENTRIES, Owners};
 use super::forwarder::Forwarder;
 use crate::containers::ListQuery;
-use crate::facilities::EngineNode;
+use crate::backends::EngineNode;
 use crate::protocol::body::SortedJson;
 use crate::protocol::params::Params;
 use crate::protocol::warning::with_warning;

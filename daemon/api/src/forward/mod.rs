@@ -27,7 +27,7 @@ use skep_model::volume::{BackupMessage, BackupRequest, BackupRun};
 use skep_proto::v1::BackupPlanRequest;
 use tokio_util::sync::CancellationToken;
 
-use crate::facilities::{EngineNode, OtherNodes, RepositoryUse};
+use crate::backends::{EngineNode, OtherNodes, RepositoryUse};
 use crate::protocol::body::JsonBody;
 use crate::protocol::clock;
 use crate::protocol::query::{parameter, set_parameter, take_filter, with_path};

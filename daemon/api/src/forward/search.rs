@@ -13,7 +13,7 @@ use skep_common::Hinted;
 use super::connection::get;
 use super::forwarder::Forwarder;
 use super::lists::failure;
-use crate::facilities::EngineNode;
+use crate::backends::EngineNode;
 use crate::protocol::query::set_parameter;
 use crate::{ApiError, ApiVersion};
 

@@ -30,7 +30,7 @@ use skep_image::{History, Image, ImageConfig, Layer, Limits, Platform, Removed, 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::ImageNaming;
 
-use super::facilities::Upload;
+use super::backends::Upload;
 use super::{ApiError, ApiVersion, EventKind};
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
@@ -210,7 +210,7 @@ pub(crate) async fn create(
     let reference = with_tag(params.text("repo"), &params);
     let body = SharedBody::new(request);
     let root = pipe::reader(body.upload());
-    let imported = images.blocking(move |store| {
+    let imported = images.unpacking(move |store| {
         let reference = Some(reference.as_str()).filter(|reference| !reference.is_empty());
         let comment = params.get("message").filter(|message| !message.is_empty());
         let changes: Vec<String> = params.all("changes").map(str::to_owned).collect();

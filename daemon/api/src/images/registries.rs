@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use skep_registry::{Credentials, Update};
 
 use crate::access::admission;
-use crate::facilities::BoxStream;
+use crate::backends::BoxStream;
 use crate::protocol::body::JsonBody;
 use crate::protocol::caller::Caller;
 use crate::protocol::params::{Params, Path};

@@ -10,7 +10,7 @@ use skep_image::{Image, Layer, Limits, Reference, Removed, Store};
 use skep_proto::v1::ImageNaming;
 use skep_registry::Registries;
 
-use crate::facilities::{OtherNodes, Upload};
+use crate::backends::{OtherNodes, Upload};
 use crate::protocol::pipe;
 use crate::{ApiError, Event, EventHub, EventKind};
 
@@ -42,6 +42,15 @@ impl Images {
     ) -> Result<T, ApiError> {
         let store = self.store();
         Ok(tokio::task::spawn_blocking(move || work(&store)).await??)
+    }
+
+    /// Like [`Self::blocking`], for work that unpacks an upload. It ends when the client leaves.
+    pub(super) async fn unpacking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Store) -> skep_image::Result<T> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let store = self.store();
+        Ok(skep_budget::on_own_thread(move || work(&store)).await??)
     }
 
     /// All images. An image that was fetched for a task has the name that its service uses, unless that name means
@@ -86,7 +95,7 @@ impl Images {
     /// Loads an image archive. Returns a reference for each image, or its id if it has none.
     pub(crate) async fn load(&self, archive: Upload) -> Result<Vec<String>, ApiError> {
         let reader = pipe::reader(archive);
-        let loaded = self.blocking(move |store| store.load(reader, &Limits::default())).await?;
+        let loaded = self.unpacking(move |store| store.load(reader, &Limits::default())).await?;
         for image in &loaded {
             self.emit("load", &image.id, &image.id).await;
             self.publish_names(&image.id, &image.references, ImageNaming::Made).await?;

@@ -7,7 +7,7 @@ use futures::StreamExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::facilities::Upload;
+use crate::backends::Upload;
 
 /// Chunks of an upload or download that may wait.
 const CAPACITY: usize = 16;

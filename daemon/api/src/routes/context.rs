@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::Gate;
 use crate::build::builder::Builder;
 use crate::containers::Containers;
-use crate::facilities::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
+use crate::backends::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
 use crate::swarm::state::NodeSwarm;
 use crate::{EventHub, Images, UsageHistory};
 

@@ -55,7 +55,7 @@ pub(crate) async fn settings(swarm: Swarm) -> Result<Json<RouteSettings>, ApiErr
         trusted_proxies: Some(router.trusted_proxies),
         access_log: Some(router.access_log),
         labelled_nodes_only: Some(labelled_nodes_only),
-        floating_address: Some(view.floating_address),
+        floating_ip: Some(view.floating_ip),
         floating_node: Some(view.floating_node),
     }))
 }
@@ -82,7 +82,7 @@ pub(crate) async fn update_settings(
         trusted_proxies: change.trusted_proxies.map(|subnets| v1::TrustedProxies { subnets }),
         access_log: change.access_log,
         labelled_nodes_only: change.labelled_nodes_only,
-        floating_address: change.floating_address,
+        floating_ip: change.floating_ip,
     };
     swarm.control().await?.update_routing(swarm.call(request)).await?;
     Ok(StatusCode::NO_CONTENT)

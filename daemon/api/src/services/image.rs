@@ -9,11 +9,11 @@ use skep_common::Hinted;
 use skep_common::labels::IMAGE_FOLLOW;
 use skep_image::Reference;
 use skep_model::service::Revision;
-use skep_plan::access::repository;
 use skep_proto::v1;
+use skep_admission::access::repository;
 
 use crate::access::admission;
-use crate::facilities::{ImageResolver, ResolvedImage};
+use crate::backends::{ImageResolver, ResolvedImage};
 use crate::images::registries;
 use crate::{ApiError, Swarm};
 
@@ -62,7 +62,7 @@ pub(crate) async fn resolve(
             continue;
         }
         let former = before
-            .and_then(|before| before.mounts.iter().find(|it| it.r#type == mount.r#type && it.target == mount.target));
+            .and_then(|before| before.mounts.iter().find(|former| former.r#type == mount.r#type && former.target == mount.target));
         // Scaling must not replace the tasks of a service whose mount has no digest yet.
         if !forced && former == Some(&*mount) {
             continue;

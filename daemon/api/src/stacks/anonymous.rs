@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use skep_image::ImageConfig;
 use skep_proto::v1::{Mount, MountType, ServiceSpec};
 
-use crate::facilities::ImageResolver;
+use crate::backends::ImageResolver;
 
 /// The most paths in a note, and the most characters of each. They come from an image.
 const MAX_PATHS: usize = 5;

@@ -10,7 +10,7 @@ use http::{StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use skep_model::swarm::RestoreQuery;
 
-use crate::facilities::{Addresses, NodeChoices, Restore, Restored};
+use crate::backends::{Addresses, NodeChoices, Restore, Restored};
 use crate::protocol::body;
 use crate::protocol::params::Params;
 use crate::{ApiError, Swarm, convert, swarm};

@@ -14,7 +14,7 @@ use skep_model::import::{ImportRequest, Imported, ImportedObject, ImportedSwarm,
 use skep_proto::v1;
 
 use super::unlock_key;
-use crate::facilities::{Addresses, Import, Init};
+use crate::backends::{Addresses, Import, Init};
 use crate::protocol::body::SortedJson;
 use crate::protocol::json::{self, UnknownFields};
 use crate::{ApiError, Images, Swarm, convert, swarm};

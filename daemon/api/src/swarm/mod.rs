@@ -19,7 +19,7 @@ use serde_json::Value;
 use skep_model::swarm::{InitRequest, JoinRequest, SwarmSettings, UnlockKey};
 use skep_proto::v1;
 
-use super::facilities::{Addresses, Init, Join, SwarmState};
+use super::backends::{Addresses, Init, Join, SwarmState};
 use super::{ApiError, Swarm, convert};
 use crate::protocol::body::JsonBody;
 use crate::protocol::params::Params;

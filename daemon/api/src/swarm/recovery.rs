@@ -13,22 +13,22 @@ use skep_model::volume::{BackupMessage, BackupProgress};
 use tokio::sync::watch;
 
 use crate::convert::write;
-use crate::facilities::{BackupOrder, Restore, Restored, SwarmRecovery};
+use crate::backends::{BackupOrder, Restore, Restored, SwarmRecovery};
 use crate::protocol::body::{JsonBody, SortedJson};
 use crate::protocol::params::{Params, Path};
 use crate::protocol::stream::json_stream;
 use crate::volumes::backups::PROGRESS_PERIOD;
 use crate::{ApiError, Swarm};
 
-type Facility = State<Arc<dyn SwarmRecovery>>;
+type Backend = State<Arc<dyn SwarmRecovery>>;
 type StatusAnswer = Result<SortedJson<SwarmBackupStatus>, ApiError>;
 
-async fn answer(swarm: &Swarm, State(facility): Facility, order: Option<BackupOrder>) -> StatusAnswer {
+async fn answer(swarm: &Swarm, State(backend): Backend, order: Option<BackupOrder>) -> StatusAnswer {
     swarm.control().await?;
     if let Some(order) = order {
-        facility.change_backups(order).await?;
+        backend.change_backups(order).await?;
     }
-    Ok(SortedJson(facility.backups().await?))
+    Ok(SortedJson(backend.backups().await?))
 }
 
 /// Shows the settings of the swarm's backups, and their last results.
@@ -36,8 +36,8 @@ async fn answer(swarm: &Swarm, State(facility): Facility, order: Option<BackupOr
     get, path = "/swarm/backups", operation_id = "SwarmBackups",
     responses((status = 200, description = "The backups.", body = SwarmBackupStatus)),
 ))]
-pub(crate) async fn inspect(swarm: Swarm, facility: Facility) -> StatusAnswer {
-    answer(&swarm, facility, None).await
+pub(crate) async fn inspect(swarm: Swarm, backend: Backend) -> StatusAnswer {
+    answer(&swarm, backend, None).await
 }
 
 /// Enables the backups of the state, the volumes and the images without a registry, and begins a round of them.
@@ -48,10 +48,10 @@ pub(crate) async fn inspect(swarm: Swarm, facility: Facility) -> StatusAnswer {
 ))]
 pub(crate) async fn enable(
     swarm: Swarm,
-    facility: Facility,
+    backend: Backend,
     JsonBody(settings): JsonBody<SwarmBackupSettings>,
 ) -> StatusAnswer {
-    answer(&swarm, facility, Some(BackupOrder::Enable(settings))).await
+    answer(&swarm, backend, Some(BackupOrder::Enable(settings))).await
 }
 
 /// Ends the backups of the swarm. Recoveries still use the existing ones.
@@ -59,8 +59,8 @@ pub(crate) async fn enable(
     delete, path = "/swarm/backups", operation_id = "SwarmBackupsDisable",
     responses((status = 200, description = "The backups.", body = SwarmBackupStatus)),
 ))]
-pub(crate) async fn disable(swarm: Swarm, facility: Facility) -> StatusAnswer {
-    answer(&swarm, facility, Some(BackupOrder::Disable)).await
+pub(crate) async fn disable(swarm: Swarm, backend: Backend) -> StatusAnswer {
+    answer(&swarm, backend, Some(BackupOrder::Disable)).await
 }
 
 /// Begins a round of the swarm's backups.
@@ -68,8 +68,8 @@ pub(crate) async fn disable(swarm: Swarm, facility: Facility) -> StatusAnswer {
     post, path = "/swarm/backups/rounds", operation_id = "SwarmBackupsRound",
     responses((status = 200, description = "The round has begun.", body = SwarmBackupStatus)),
 ))]
-pub(crate) async fn begin_round(swarm: Swarm, facility: Facility) -> StatusAnswer {
-    answer(&swarm, facility, Some(BackupOrder::BeginRound)).await
+pub(crate) async fn begin_round(swarm: Swarm, backend: Backend) -> StatusAnswer {
+    answer(&swarm, backend, Some(BackupOrder::BeginRound)).await
 }
 
 /// Creates a swarm with the state and the images in a repository, with this node as its only manager.
@@ -81,13 +81,13 @@ pub(crate) async fn begin_round(swarm: Swarm, facility: Facility) -> StatusAnswe
 ))]
 pub(crate) async fn restore(
     swarm: Swarm,
-    State(facility): Facility,
+    State(backend): Backend,
     params: Params,
     JsonBody(request): JsonBody<SwarmRestoreRequest>,
 ) -> Result<SortedJson<Restored>, ApiError> {
     super::refuse_member(&swarm).await?;
     let (given, target) = (super::backup::restore_in(&params)?, Some(request.repository.target.clone()));
-    let backup = facility.load_swarm(request).await?.into();
+    let backup = backend.load_swarm(request).await?.into();
     let restored = swarm.cluster.restore(Restore { backup, target, ..given }).await?;
     swarm.follower.catch_up().await;
     Ok(SortedJson(restored))
@@ -101,14 +101,14 @@ pub(crate) async fn restore(
 ))]
 pub(crate) async fn recover(
     swarm: Swarm,
-    State(facility): Facility,
+    State(backend): Backend,
     Path(volume): Path,
     JsonBody(mut request): JsonBody<RecoveryRequest>,
 ) -> Result<Response, ApiError> {
     swarm.control().await?;
     request.node = swarm.resolve_self(request.node).await;
     let (sender, progress) = watch::channel(BackupProgress::default());
-    let work = Box::pin(async move { facility.recover(volume, request, sender).await });
+    let work = Box::pin(async move { backend.recover(volume, request, sender).await });
     Ok(json_stream(stream::unfold(Some((work, progress)), |state| async move {
         let (mut work, progress) = state?;
         let (line, goes_on) = match tokio::time::timeout(PROGRESS_PERIOD, &mut work).await {

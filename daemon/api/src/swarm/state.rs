@@ -16,7 +16,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use crate::ApiError;
-use crate::facilities::{Cluster, Control, NodeInfo, SwarmFacts, SwarmState};
+use crate::backends::{Cluster, Control, NodeInfo, SwarmFacts, SwarmState};
 use crate::protocol::caller::Caller;
 
 /// How long a removal waits for tasks that are stopping: longer than most stop grace periods.

@@ -8,7 +8,7 @@ use http::Uri;
 use skep_model::swarm::NodeCertificate;
 
 use crate::ApiError;
-use crate::facilities::NodeInfo;
+use crate::backends::NodeInfo;
 use crate::protocol::clock::rfc3339;
 use crate::protocol::query::take_filter;
 

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use skep_proto::ONE_CPU;
 use skep_proto::v1;
 
-use crate::facilities::{Counts, NodeFacts, SwarmFacts, SwarmState};
+use crate::backends::{Counts, NodeFacts, SwarmFacts, SwarmState};
 use crate::protocol::clock;
 use crate::{ApiError, Swarm, convert};
 

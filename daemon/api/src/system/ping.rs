@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use http::header;
 
-use crate::facilities::{NodeInfo, SwarmFacts, SwarmState};
+use crate::backends::{NodeInfo, SwarmFacts, SwarmState};
 
 pub(crate) async fn ping(State(node): State<Arc<dyn NodeInfo>>) -> Response {
     let facts = node.facts().await;

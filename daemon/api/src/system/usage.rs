@@ -15,7 +15,7 @@ use skep_proto::v1::LocalContainer;
 
 use crate::ApiError;
 use crate::containers::stats::{NetworkUse, Stats};
-use crate::facilities::NodeInfo;
+use crate::backends::NodeInfo;
 use crate::protocol::body::SortedJson;
 use crate::protocol::clock;
 use crate::protocol::params::Params;

@@ -7,7 +7,7 @@ use axum::extract::State;
 use serde_json::{Value, json};
 use skep_proto::formats;
 
-use crate::facilities::NodeInfo;
+use crate::backends::NodeInfo;
 use crate::{MAX_VERSION, MIN_VERSION};
 
 pub(crate) async fn version(State(node): State<Arc<dyn NodeInfo>>) -> Json<Value> {

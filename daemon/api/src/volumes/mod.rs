@@ -122,7 +122,7 @@ pub(crate) async fn create(
     }
     let (plan, is_named) = (BackupPlan::labels(&volume.labels), !volume.name.is_empty());
     let (volumes, name) = (engine.volumes().clone(), volume.name.clone());
-    tokio::task::spawn_blocking(move || volumes.require_not_kept(&name)).await??;
+    tokio::task::spawn_blocking(move || volumes.require_not_retained(&name)).await??;
     let name = engine.volumes().create(volume).await?.name.clone();
     // Docker ignores the labels for a volume that exists. These ones are an order.
     if !plan.is_empty() {
@@ -154,15 +154,15 @@ pub(crate) async fn remove(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let (volumes, owned) = (engine.volumes().clone(), name.clone());
-    let has_only_kept =
-        tokio::task::spawn_blocking(move || volumes.find(&owned).is_err() && volumes.is_kept(&owned)).await?;
+    let has_only_retained =
+        tokio::task::spawn_blocking(move || volumes.find(&owned).is_err() && volumes.has_retained_copy(&owned)).await?;
     // `kept`: the user has named this node, and so means its copy from before a move, and never the volume of another
     // node. The name of a service's directory has slashes without naming a node.
     let claim = engine.volumes().claim(&name);
-    let is_owner = !has_only_kept && (claim.named || claim.has_data);
-    let is_local = params.flag("kept") && !name.contains(':') && !is_owner;
+    let is_primary = !has_only_retained && (claim.named || claim.has_data);
+    let is_local = params.flag("kept") && !name.contains(':') && !is_primary;
     let was_forgotten = !is_local && swarm::forget(&cluster, &engine, &name).await?;
-    if was_forgotten && has_only_kept {
+    if was_forgotten && has_only_retained {
         // That copy may be the last one.
         return Ok(StatusCode::NO_CONTENT);
     }

@@ -5,7 +5,7 @@ use skep_model::volume::{SwarmVolume, VolumeStandby, VolumeState};
 use skep_proto::v1;
 use tonic::Code;
 
-use crate::facilities::SwarmState;
+use crate::backends::SwarmState;
 use crate::protocol::body::SortedJson;
 use crate::protocol::clock;
 use crate::{ApiError, Swarm};
@@ -29,7 +29,7 @@ fn volume_out(view: v1::VolumeView, own_node_id: &str) -> SwarmVolume {
         v1::VolumeState::Missing => VolumeState::Missing,
         v1::VolumeState::Ambiguous => VolumeState::Ambiguous,
         v1::VolumeState::Copy => VolumeState::Copy,
-        v1::VolumeState::Kept => VolumeState::Kept,
+        v1::VolumeState::Retained => VolumeState::Retained,
     };
     let facts = view.facts.unwrap_or_default();
     let time = |ns: i64| (ns != 0).then(|| clock::rfc3339(ns));

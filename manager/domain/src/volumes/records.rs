@@ -21,7 +21,7 @@ const MAX_UNUSED: usize = 1000;
 
 /// The objects that the step has to look at.
 #[derive(Debug, Default)]
-pub(crate) struct DirtyVolumes {
+pub struct DirtyVolumes {
     volumes: DirtyObjects<Volume>,
     services: DirtyServices,
 }
@@ -34,7 +34,7 @@ struct DataUse {
 }
 
 /// Brings the objects in line with the services, their tasks and the reports of nodes.
-pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyVolumes) {
+pub fn run(draft: &mut Draft<'_>, dirty: &mut DirtyVolumes) {
     let view = draft.state.clone();
     let mounters = Mounters::new(&view);
     let all = || view.volumes().map(|volume| volume.id().to_owned()).collect();
@@ -189,7 +189,7 @@ fn uses_of_task(state: &State, consumer: Consumer<'_>, task: &Task) -> Vec<DataU
 }
 
 /// Stores the node of the data of a task that was just assigned.
-pub(crate) fn record_task(draft: &mut Draft<'_>, mounters: &Mounters<'_>, task: &Task) {
+pub fn record_task(draft: &mut Draft<'_>, mounters: &Mounters<'_>, task: &Task) {
     let Some(service) = draft.state.service(task.service_id()) else { return };
     let (consumer, Some(node_id)) = (Consumer::of(&service), task.node_id()) else { return };
     // These services may not have a task yet.

@@ -24,16 +24,16 @@ pub(super) fn derive(state: &State, nodes: &NodeCauses, findings: &mut Findings)
     }
     for ((service, task), reports) in by_subject {
         let service =
-            state.service(ServiceId::new(service)).filter(|it| !it.removing && it.spec().replicas() != Some(0));
+            state.service(ServiceId::new(service)).filter(|service| !service.removing && service.spec().replicas() != Some(0));
         let Some(found) = service.and_then(|service| failing(state, &service, TaskId::new(task), &reports)) else {
             continue;
         };
-        let is_outage = |it: &Finding| {
-            it.subject == found.subject && matches!(it.kind, ConditionKind::Failed | ConditionKind::CrashLoop)
+        let is_outage = |finding: &Finding| {
+            finding.subject == found.subject && matches!(finding.kind, ConditionKind::Failed | ConditionKind::CrashLoop)
         };
-        let of_tasks = findings.iter().find(|(_, it)| it.subject.kind() == SubjectKind::Service && is_outage(it));
+        let of_tasks = findings.iter().find(|(_, finding)| finding.subject.kind() == SubjectKind::Service && is_outage(finding));
         let of_network =
-            || reports.iter().filter(|it| it.fault.status == 0).find_map(|it| nodes.network_fault(it.node));
+            || reports.iter().filter(|report| report.fault.status == 0).find_map(|report| nodes.network_fault(report.node));
         let cause = of_tasks.map(|(id, _)| id).or_else(of_network);
         findings.add(found.caused_by(cause));
     }

@@ -22,7 +22,7 @@ const MAX_DELAY: Duration = Duration::from_hours(2);
 pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
     for source in state.stack_sources() {
         let found = [not_following(state, source, now), refusal(source), failure(state, source)];
-        found.into_iter().flatten().for_each(|it| _ = findings.add(it));
+        found.into_iter().flatten().for_each(|finding| _ = findings.add(finding));
     }
 }
 
@@ -64,8 +64,8 @@ fn refusal(source: &StackSource) -> Option<Finding> {
 /// The failure of the commit's revision, once the stack's own conditions are about an automatic revision.
 fn failure(state: &State, source: &StackSource) -> Option<Finding> {
     let (name, attempt) = (&source.id, source.attempt());
-    let stack = state.stack(StackId::new(name)).filter(|it| !it.removing && !source.is_paused)?;
-    let (failed, newest) = (failed_request(&stack).filter(|it| it.number == attempt.revision)?, stack.newest()?);
+    let stack = state.stack(StackId::new(name)).filter(|stack| !stack.removing && !source.is_paused)?;
+    let (failed, newest) = (failed_request(&stack).filter(|deployment| deployment.number == attempt.revision)?, stack.newest()?);
     let commit = short_commit(&attempt.commit);
     let what = format!("stack {name}: commit {commit} failed to deploy (revision {})", failed.number);
     let hint = format!("push a fix; to retry this commit: skep stack follow {name}");

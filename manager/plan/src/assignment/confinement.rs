@@ -1,4 +1,4 @@
-//! What a node needs to keep the containers of tokens away from all nodes: the policy of each task's stack, and the
+//! What a node needs to keep confined containers away from all nodes: the policy of each task's stack, and the
 //! addresses of the nodes. Only managers, which run builds, and nodes with such a task receive the addresses.
 
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use super::tasks;
 fn grants(state: &State, task: &Task) -> Option<Arc<StackGrants>> {
     let Some(service) = state.service(task.service_id()) else {
         // The task may still run, and its stack is not known any more.
-        return Some(Arc::new(StackGrants { of_tokens: true, ..StackGrants::default() }));
+        return Some(Arc::new(StackGrants { restricted: true, ..StackGrants::default() }));
     };
     state.stack_grants(StackGrantsId::new(service.spec().annotations().stack()?))
 }
@@ -29,19 +29,19 @@ pub(super) fn policy(state: &State, task: &Task) -> Option<StackPolicy> {
     let reach = grants.grants.iter().filter(|grant| grant.kind() == GrantKind::Reach);
     Some(StackPolicy {
         stack: grants.id.clone(),
-        of_tokens: grants.of_tokens,
+        restricted: grants.restricted,
         quotas: grants.quotas.clone(),
         reach: reach.map(|grant| grant.value.clone()).collect(),
     })
 }
 
 pub(super) fn is_confined(state: &State, task: &Task) -> bool {
-    is_in_use(state) && grants(state, task).is_some_and(|grants| grants.of_tokens)
+    is_in_use(state) && grants(state, task).is_some_and(|grants| grants.restricted)
 }
 
 /// Whether any task may be confined.
 pub(super) fn is_in_use(state: &State) -> bool {
-    state.all_stack_grants().any(|grants| grants.of_tokens)
+    state.all_stack_grants().any(|grants| grants.restricted)
 }
 
 /// Whether a node receives the [`machine`] of each node.
@@ -75,7 +75,7 @@ pub(super) fn machine(state: &State, node: &Node) -> Assignment {
 
 /// Whether there are routers, and none gives the addresses of a node more than it gives a stranger.
 pub(super) fn is_untrusted_by_routers(state: &State, node: &Node) -> bool {
-    let routed: Vec<_> = state.services().filter(|it| !it.removing).filter_map(|it| it.spec().http()).collect();
+    let routed: Vec<_> = state.services().filter(|service| !service.removing).filter_map(|service| service.spec().http()).collect();
     let settings = record::stored(state);
     let proxies = settings.settings().router().trusted_proxies.iter().filter_map(|range| range.parse::<IpNet>().ok());
     let mut trusted = routed.iter().flat_map(|http| &http.allow_from).flatten().copied().chain(proxies);

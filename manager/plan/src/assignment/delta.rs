@@ -63,7 +63,7 @@ impl Delta {
         let machines = changes.machines(&difference);
         let networks = changes.networks.into_iter().filter(|((id, _), _)| new.network(id).is_some());
         let runs_router =
-            |state, node: &Option<Arc<Node>>| node.as_ref().is_some_and(|it| routing::runs_router(state, it));
+            |state, node: &Option<Arc<Node>>| node.as_ref().is_some_and(|node| routing::runs_router(state, node));
         let has_other_routers = difference.nodes.iter().any(|(a, b)| runs_router(old, a) != runs_router(new, b));
         let may_route_otherwise = routing::assignments::may_differ(&difference);
         let mut delta = Self {
@@ -217,7 +217,7 @@ impl Changes<'_> {
             self.service(old.as_deref(), new.as_deref());
         }
         for grants in difference.stack_grants.iter().filter_map(|(old, new)| new.as_ref().or(old.as_ref())) {
-            let services = self.new.services().filter(|it| it.spec().annotations().stack() == Some(grants.id.as_str()));
+            let services = self.new.services().filter(|service| service.spec().annotations().stack() == Some(grants.id.as_str()));
             services.for_each(|service| self.send_tasks_again(service.id()));
         }
         for (old, new) in &difference.nodes {
@@ -232,7 +232,7 @@ impl Changes<'_> {
         self.nodes.extend(
             stacks
                 .flat_map(|stack| requests::handovers(stack))
-                .flat_map(|it| &it.node_ids)
+                .flat_map(|handover| &handover.node_ids)
                 .map(|id| id.as_str().into()),
         );
         self.nodes.extend(skep_domain::volumes::affected_nodes(self.new, difference));

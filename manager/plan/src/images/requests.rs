@@ -2,7 +2,7 @@
 //! exists. The node finds a request in its assignments, and answers in its facts.
 
 use skep_proto::id::{NodeFactsId, NodeId};
-use skep_proto::v1::{HandoverPreparation, ImageAnswer, ImageRequest, Stack, Task, TaskState};
+use skep_proto::v1::{HandoverPreparation, ImageAnswer, ImageRequest, Stack};
 use skep_state::State;
 
 /// The requests that a node has to answer.
@@ -10,13 +10,8 @@ pub(crate) fn of_node(state: &State, node_id: &NodeId) -> Vec<ImageRequest> {
     let all = state.deploying_stacks().flat_map(|stack| handovers(stack));
     all
         .filter(|handover| handover.node_ids.iter().any(|id| id == node_id.as_str()))
-        .filter_map(|it| it.request.clone())
+        .filter_map(|handover| handover.request.clone())
         .collect()
-}
-
-/// Whether the node of a prepared task has its images.
-pub(crate) fn has_images(state: &State, task: &Task) -> bool {
-    task.observed() >= TaskState::Ready
 }
 
 /// The requests of the deployment that is in progress.
@@ -25,7 +20,7 @@ pub(crate) fn handovers(stack: &Stack) -> impl Iterator<Item = &HandoverPreparat
 }
 
 /// The answer of a node to the request with this id.
-pub(crate) fn answer_to(state: &State, id: &str, node_id: &NodeId) -> Option<ImageAnswer> {
+pub fn answer_to(state: &State, id: &str, node_id: &NodeId) -> Option<ImageAnswer> {
     let facts = state.node_facts(NodeFactsId::new(node_id.as_str()))?;
     facts.images.iter().find(|answer| answer.request_id == id).cloned()
 }

@@ -162,9 +162,9 @@ impl<'a> DrainPlan<'a> {
         let mut earlier: Vec<&VolumeMove> = active(state).into_values().map(|running| running.record).collect();
         earlier.extend(self.moves.iter().map(|(_, planned)| planned).filter(|planned| planned.id.is_empty()));
         let has_space = |other: &Node| {
-            let arriving = earlier.iter().copied().filter(|it| it.target_node_id == other.id && !it.adopt);
+            let arriving = earlier.iter().copied().filter(|record| record.target_node_id == other.id && !record.adopt);
             let bytes =
-                arriving.map(|it| moved_bytes(state, it)).fold(moved_bytes(state, &record), u64::saturating_add);
+                arriving.map(|record| moved_bytes(state, record)).fold(moved_bytes(state, &record), u64::saturating_add);
             volumes::free_bytes(state, &other.id).is_none_or(|free| bytes <= free)
         };
         // A node without space or with other data under a name would refuse. It is the last choice, and then says why.
@@ -237,7 +237,7 @@ fn stays(other: &Node, node: &Node, others: &[OwnedNodeId]) -> bool {
 /// Whether a slot has a task that has to leave, or will get one without a change of its service.
 fn needs_node(state: &State, service: &Service, slot: u64, now: UnixTime) -> bool {
     let has_task =
-        state.tasks_of_slot(service.id(), slot).any(|it| is_live(it) && drain_waits_until(it, now).is_none());
+        state.tasks_of_slot(service.id(), slot).any(|task| is_live(task) && drain_waits_until(task, now).is_none());
     let is_replica = matches!(service.spec().mode, Some(Mode::Replicated(replicated)) if slot <= replicated.replicas);
     has_task || is_replica || state.settings(service).schedule.is_some()
 }

@@ -13,21 +13,17 @@
 //!    (`manager/plan/src/moves/request.rs`). The client only watches it.
 //! 2. Both nodes get their orders from that record (`manager/plan/src/moves/orders.rs`). The target pulls one pass for
 //!    each order (`worker/src/moves/`), syncs its disk, and reports in its facts.
-//! 3. A pass reads the files whose change time does not prove that they are unchanged (`worker/transfer/src/stamp.rs`),
-//!    and sends their changed blocks.
+//! 3. A pass reads the files whose change time does not prove that they are unchanged
+//!    (`worker/transfer/src/fingerprint.rs`), and sends their changed blocks.
 //! 4. When passes no longer shrink, the planner stops the users (`manager/plan/src/moves/machine.rs`). The source
 //!    freezes its copy on disk (`worker/engine/src/volumes/moves.rs`), and sends the last pass. The target compares the
 //!    entries and lengths of its copy with those that the source has counted.
 //! 5. One log entry changes the volume's node. The target installs its copy, the tasks start there, and the source
 //!    retires its own. After a failure before that entry, the source thaws its copy instead.
 
-mod arrivals;
 mod drain;
-mod error;
-mod group;
 mod machine;
 mod orders;
-mod records;
 pub mod recovery;
 mod request;
 mod views;
@@ -37,21 +33,17 @@ use std::sync::Arc;
 use skep_proto::id::NodeId;
 use skep_proto::v1::{MovePhase, NodeChange, Task, Volume, VolumeMove};
 use skep_state::State;
+use skep_domain::volumes::pair::answers;
+use skep_domain::volumes::moves::{ActiveMove, active, report, with_record};
+use skep_domain::round::draft::Draft;
+use skep_domain::volumes::{Mounters, self};
+use skep_domain::nodes::{node_name, node_state};
+use skep_domain::defaults;
 
-use crate::defaults;
-use crate::nodes::node_state;
-use crate::round::draft::Draft;
-use crate::standby::answers;
-use crate::volumes::{self, Mounters};
-pub(crate) use arrivals::arrivals;
 pub use drain::{forecast, start_drain};
-pub use error::MoveError;
-pub(crate) use group::VolumeGroup;
 use machine::{MoveSituation, Party, Transition};
 pub use orders::orders;
 pub(crate) use orders::{affected_nodes, needs_image, next_images};
-use records::{ActiveMove, active, report};
-pub(crate) use records::{MAX_MOVES, MAX_VOLUMES, node_name, with_record};
 pub use request::{MoveMode, cancel, start};
 pub(crate) use request::{for_group, new_record, obstacle, require_place};
 pub use views::{find, view, view_at};
@@ -101,7 +93,7 @@ fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> Mo
     MoveSituation {
         source: party(&active.record.source_node_id),
         target: party(&active.record.target_node_id),
-        source_answers: state.node(NodeId::new(&active.record.source_node_id)).is_some_and(|it| answers(&it)),
+        source_answers: state.node(NodeId::new(&active.record.source_node_id)).is_some_and(|source| answers(&source)),
         has_all_volumes: active.volumes.len() == active.record.volumes.len(),
         user: users.first().map(|task| task.name.clone()),
         stop_grace: services.map(|service| defaults::stop_grace(&service)).max().unwrap_or_default(),

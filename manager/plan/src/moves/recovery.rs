@@ -116,7 +116,7 @@ impl<'a> LostVolumes<'a> {
     /// # Errors
     /// There are none.
     pub fn of(state: &'a State, name: &str) -> Result<Self, Hinted> {
-        let first = state.volume(VolumeId::new(name)).filter(|it| it.kind() == VolumeKind::Named).ok_or_else(|| {
+        let first = state.volume(VolumeId::new(name)).filter(|volume| volume.kind() == VolumeKind::Named).ok_or_else(|| {
             let hint = "\"skep volume ls --all\" lists the volumes; for any other one, use \"skep volume restore\"";
             Hinted::new(format!("no service follows a volume {name} from node to node"), hint)
         })?;
@@ -125,13 +125,13 @@ impl<'a> LostVolumes<'a> {
             Hinted::new(error.to_string(), "use \"skep volume restore\" and \"skep volume move --adopt --force\"")
         })?;
         let (volumes, mut intact): (Vec<_>, Vec<_>) =
-            group.volumes.into_values().partition(|it| needs_recovery(state, it));
+            group.volumes.into_values().partition(|volume| needs_recovery(state, volume));
         // Its tasks would refuse a plain volume with this name.
         let has_options = |name: &str| {
             mounters
                 .of(name)
                 .iter()
-                .any(|user| user.mount.volume.iter().flat_map(|it| &it.driver).any(|it| !it.options.is_empty()))
+                .any(|user| user.mount.volume.iter().flat_map(|options| &options.driver).any(|driver| !driver.options.is_empty()))
         };
         if let Some(volume) = volumes.iter().find(|volume| has_options(&volume.id)) {
             let hint =
@@ -181,7 +181,7 @@ impl<'a> LostVolumes<'a> {
         snapshots: &[String],
     ) -> Result<Recovery, Hinted> {
         let (state, mut warnings, mut copies) = (self.state, Vec::new(), BTreeMap::new());
-        let exists = |id: &str| repositories.iter().flat_map(|it| &it.snapshots).any(|copy| copy.begins_with(id));
+        let exists = |id: &str| repositories.iter().flat_map(|repository| &repository.snapshots).any(|copy| copy.begins_with(id));
         if let Some(id) = snapshots.iter().find(|id| !exists(id)) {
             let message = format!("no repository that can be read has a snapshot {id} of a lost volume");
             return Err(Hinted::new(message, "\"skep volume backups\" lists the snapshots"));
@@ -273,8 +273,8 @@ pub fn adopt(
         let (_, new) = start(state, name, target, MoveMode::ForcedAdopt, &format!("{id}-{number}"), now)?;
         // With one record, the volumes also switch or fail together.
         let is_plain =
-            |it: &VolumeMove| it.id.starts_with(id) && it.standby_id.is_empty() && it.phase() == MovePhase::Copying;
-        match records.iter_mut().find(|it| is_plain(it) && is_plain(&new) && it.source_node_id == new.source_node_id) {
+            |record: &VolumeMove| record.id.starts_with(id) && record.standby_id.is_empty() && record.phase() == MovePhase::Copying;
+        match records.iter_mut().find(|record| is_plain(record) && is_plain(&new) && record.source_node_id == new.source_node_id) {
             Some(shared) => shared.volumes.push(name.clone()),
             None => records.push(new),
         }
@@ -340,7 +340,7 @@ fn check_backups(
 ) -> Result<Option<String>, Hinted> {
     let (name, recorded) = (&volume.id, volume.swarm_backup.clone().unwrap_or_default());
     let own_ns =
-        volumes::copy_on(state, &volume.node_id, name).map_or(0, |it| it.backup_ns).max(volume.moved_backup_ns);
+        volumes::copy_on(state, &volume.node_id, name).map_or(0, |copy| copy.backup_ns).max(volume.moved_backup_ns);
     let is_missing = |known_ns: i64| known_ns != 0 && is_newer(known_ns);
     let missing = |known_ns| format!("the backup of volume {name} from {} is not in its repository", utc(known_ns));
     for repository in repositories {
@@ -356,7 +356,7 @@ fn check_backups(
         }
         warnings.push(message);
     }
-    let last = repositories.iter().filter(|it| it.is_of_swarm).filter_map(|it| it.snapshots.last());
+    let last = repositories.iter().filter(|repository| repository.is_of_swarm).filter_map(|repository| repository.snapshots.last());
     let unrecorded = last.filter(|copy| copy.snapshot() != Some(recorded.snapshot.as_str()));
     let unrecorded = unrecorded.max_by_key(|copy| copy.content_ns);
     let offer = |copy: &CandidateCopy| {
@@ -390,7 +390,7 @@ fn newest(
     let unrecorded = check_backups(state, volume, repositories, is_newer, warnings)?;
     let unconfirmed = volumes::retaining_nodes(state, name).map(|(node, at_ns)| (node.id.clone(), at_ns));
     let unconfirmed =
-        unconfirmed.chain(volumes::copies(state, name).into_iter().map(|(node, it)| (node.id.clone(), it.changed_ns)));
+        unconfirmed.chain(volumes::copies(state, name).into_iter().map(|(node, copy)| (node.id.clone(), copy.changed_ns)));
     let others = unconfirmed.chain(away.iter().filter_map(|copy| Some((copy.node_id()?.to_owned(), copy.content_ns))));
     let is_other = |id: &str| id != volume.node_id && usable.iter().all(|copy| copy.node_id() != Some(id));
     let other = others.filter(|(id, at_ns)| is_other(id) && is_newer(*at_ns)).max_by_key(|(_, at_ns)| *at_ns);
@@ -434,6 +434,6 @@ fn on_nodes(state: &State, volume: &Volume) -> Vec<CandidateCopy> {
         source: CopySource::Standby(pair.standby.node_id.clone()),
         content_ns: pair.content_at().unwrap_or_default().as_ns(),
     });
-    let former = volume.standby.iter().flat_map(|it| &it.former).map(|(node_id, until_ns)| earlier(node_id, *until_ns));
+    let former = volume.standby.iter().flat_map(|standby| &standby.former).map(|(node_id, until_ns)| earlier(node_id, *until_ns));
     [earlier(&volume.node_id, i64::MAX), on_source, standby].into_iter().chain(former).flatten().collect()
 }

@@ -87,7 +87,7 @@ impl SlotBudget {
             return self.after_delay(target, at, now);
         }
         let is_new = |task: &Task| rollout.is_active() && !target.is_outdated(task);
-        if let Some(Verification::Starting(Some(deadline))) = slot.successor.or(slot.current).map(|it| verification::of(it, now)) {
+        if let Some(Verification::Starting(Some(deadline))) = slot.successor.or(slot.current).map(|task| verification::of(task, now)) {
             self.changes_at(deadline);
         }
         if let Some(until) =

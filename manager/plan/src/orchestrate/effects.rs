@@ -59,9 +59,9 @@ pub(super) fn create(
         desired_state: if slot.current.is_some() { TaskState::Ready } else { TaskState::Running }.into(),
         host_ports: new
             .like
-            .map_or_else(|| host_ports::allocate(&draft.state, service, &id), |it| it.host_ports.clone()),
+            .map_or_else(|| host_ports::allocate(&draft.state, service, &id), |model| model.host_ports.clone()),
         http_port: new.like.map_or_else(|| service.spec().task_http_port(), |task| task.http_port),
-        http_listeners: new.like.map_or_else(|| service.spec().task_http_listeners(), |it| it.http_listeners.clone()),
+        http_listeners: new.like.map_or_else(|| service.spec().task_http_listeners(), |model| model.http_listeners.clone()),
         not_before_ns: new.not_before.map_or(0, UnixTime::as_ns),
         is_canary: is_canary_phase && new.like.is_none(),
         job: service.is_job(),
@@ -112,8 +112,8 @@ pub(super) fn release(draft: &mut Draft<'_>, task: &Task) -> bool {
 pub(super) fn stop<'a>(draft: &mut Draft<'_>, slot: &mut Slot<'a>, task: &'a Task, reason: &'static str) {
     deregistration::stop(draft, task, reason);
     slot.stopping.extend(task.occupies_node().then_some(task));
-    slot.successor.take_if(|it| it.id == task.id);
-    if slot.current.is_some_and(|it| it.id == task.id) {
+    slot.successor.take_if(|other| other.id == task.id);
+    if slot.current.is_some_and(|other| other.id == task.id) {
         slot.current = slot.successor.take();
     }
 }

@@ -2,11 +2,10 @@
 //! of them alike.
 
 use skep_proto::v1::{Availability, Node, ReplacementCause, ReplacementOrder, Task, UpdateOrder};
-
-use super::target::Target;
-use crate::constraint::Class;
-use crate::rollout::{self, Rollout};
-use crate::volumes::follows_data;
+use skep_domain::services::target::Target;
+use skep_domain::constraint::Class;
+use skep_domain::rollout::{Rollout, self};
+use skep_domain::volumes::follows_data;
 
 /// The wish to replace a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,7 +18,7 @@ impl Intent {
     /// `None`: the task stays.
     pub(super) fn of(target: &Target<'_>, task: &Task) -> Option<Self> {
         let (rollout, is_outdated) =
-            (Rollout::of(target.service), target.is_outdated(task) && target.state.has_successors());
+            (Rollout::of(target.service), target.is_outdated(task));
         let cause = match rollout {
             // The successor of an update leaves a drained node, too.
             Rollout::Running if is_outdated => ReplacementCause::Update,
@@ -42,7 +41,7 @@ fn starts_first(target: &Target<'_>, task: &Task, cause: ReplacementCause) -> bo
         ReplacementCause::Update => spec.task().container().exclusive_mounts().next().is_some(),
         _ => {
             follows_data(spec)
-                || state.spec_of(task).is_none_or(|it| it.container().exclusive_mounts().next().is_some())
+                || state.spec_of(task).is_none_or(|task_spec| task_spec.container().exclusive_mounts().next().is_some())
         }
     };
     let is_asked_by =

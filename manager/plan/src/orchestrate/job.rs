@@ -4,23 +4,23 @@
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Service, Task};
 use skep_state::State;
+use skep_domain::services::slots::{Slot, SlotState, Slots};
+use skep_domain::services::target::Target;
+use skep_domain::round::draft::Draft;
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::one_off;
 
 use super::effects::{Ids, NewTask, create};
 use super::scale;
 use super::settle::{awaits_end, read_slots};
-use super::slots::{Slot, SlotState, Slots};
-use super::target::Target;
-use crate::one_off;
 use crate::retire::deregistration::stop;
-use crate::round::draft::Draft;
-use crate::round::slot_key::SlotKey;
 
 /// Reconciles a job without a schedule.
 pub(super) fn reconcile(draft: &mut Draft<'_>, view: &State, service: &Service, ids: &mut Ids<'_>) {
     let (tasks, others): (Vec<_>, Vec<_>) =
         view.tasks_of_service(service.id()).partition(|task| service.is_in_run(task));
     let mut others: Vec<&Task> =
-        others.into_iter().map(AsRef::as_ref).filter(|it| !it.observed().is_terminal()).collect();
+        others.into_iter().map(AsRef::as_ref).filter(|other| !other.observed().is_terminal()).collect();
     others.iter().for_each(|task| stop(draft, task, "the job or its number of tasks has changed"));
     others.retain(|task| task.spec_version != service.spec_version && task.occupies_node());
     // Two versions of a migration must not work at the same time.

@@ -110,7 +110,7 @@ fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>, surplus: u
     if !only_by_number && removed.len() as u64 == surplus + 1 {
         // One replica has to use the volume of its service, so a slot on another node could not stay there.
         let has_data = |key: &SlotKey<'_>| {
-            slots[key].tasks.iter().rfind(|it| it.node_id().is_some()).is_some_and(|it| is_tied(state, it))
+            slots[key].tasks.iter().rfind(|task| task.node_id().is_some()).is_some_and(|task| is_tied(state, task))
         };
         removed.sort_by_cached_key(has_data);
     }

@@ -18,13 +18,12 @@ use skep_domain::defaults;
 use super::effects::{release, stop, withdraw};
 use super::intent::is_evicted;
 use super::restart;
-use crate::images::requests::has_images;
 use crate::retire::deregistration;
 
 /// How long after the stop grace period of its specification a stopping task keeps its slot.
-pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long drains and deployments wait for a job that runs. A migration may take hours.
-pub(crate) const JOB_TIMEOUT: Duration = Duration::from_hours(6);
+pub const JOB_TIMEOUT: Duration = Duration::from_hours(6);
 /// Why an evicted task is stopped.
 pub(super) const EVICTED: &str = "its node is drained, or violates its constraints";
 /// Why a rollout stops a task.
@@ -60,7 +59,7 @@ fn settle_task<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'
         if is_attempt {
             withdraw(draft, slot, task, "it has ended");
         }
-    } else if [slot.current, slot.successor].into_iter().flatten().all(|it| it.id != task.id) {
+    } else if [slot.current, slot.successor].into_iter().flatten().all(|other| other.id != task.id) {
         withdraw(draft, slot, task, "its slot has a newer task");
     } else if let Some(reason) = dismissal.or_else(|| obstacle(draft, target, task, is_attempt)) {
         (if is_attempt { withdraw } else { stop })(draft, slot, task, reason);
@@ -115,7 +114,7 @@ fn take_over<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>
         withdraw(draft, slot, task, "its predecessor has ended before it had a node");
     } else if is_update && target.is_outdated(task) {
         withdraw(draft, slot, task, OUTDATED);
-    } else if is_update && !has_images(target.state, task) {
+    } else if is_update && !task.has_images() {
         // The old version starts sooner, unless it does not work.
         if task.replaces().worked || !Rollout::of(target.service).is_active() {
             withdraw(draft, slot, task, "its predecessor has ended before it had its image");

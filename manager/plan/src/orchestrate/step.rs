@@ -15,7 +15,6 @@ use super::effects::NewTask;
 use super::intent::Intent;
 use super::restart;
 use super::settle::{EVICTED, OUTDATED};
-use crate::images::requests::has_images;
 use crate::schedule;
 use crate::slot_spec::keeps_spec;
 
@@ -119,7 +118,7 @@ fn begin<'a>(
             .map_or(SlotStep::Wait, |delay| SlotStep::Create(NewTask { not_before: Some(now + delay), ..new }));
     }
     let failed =
-        slot.tasks.last().filter(|it| !is_update && it.observed().is_terminal() && it.deregistered_version == 0);
+        slot.tasks.last().filter(|task| !is_update && task.observed().is_terminal() && task.deregistered_version == 0);
     new.not_before = failed.map(|failed| now + restart::delay_with_back_off(policy, failed));
     // A restart from before the change, or of a version that does not work, is no better than a new task.
     let is_stale_restart = Rollout::of(service) == Rollout::Running
@@ -197,7 +196,7 @@ fn may_stop_first(target: &Target<'_>) -> bool {
 /// Lets a prepared successor take over, once its node has the images and the budget allows that.
 fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut SlotBudget) -> SlotStep<'a> {
     let shares = new.node_id == old.node_id || new.inherits_address();
-    let answers = target.state.node_of(new).is_some_and(|it| node_state(&it) == NodeState::Ready && !is_silent(&it));
+    let answers = target.state.node_of(new).is_some_and(|node| node_state(&node) == NodeState::Ready && !is_silent(&node));
     let order = match new.replaces().order() {
         ReplacementOrder::Either if !shares => ReplacementOrder::StartFirst,
         ReplacementOrder::Either if budget.all_slots_available() && is_available(target.state, old) && !may_stop_first(target) => {
@@ -206,7 +205,7 @@ fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut
         order => order,
     };
     // A slot that does not serve has taken its share with its successor.
-    if !has_images(target.state, new) || !answers || (is_available(target.state, old) && !budget.start_verifying(order)) {
+    if !new.has_images() || !answers || (is_available(target.state, old) && !budget.start_verifying(order)) {
         return SlotStep::Wait;
     }
     match (order, new.replaces().cause()) {

@@ -55,7 +55,7 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
             }
             Some(next)
         }
-        Rollout::Done if !service.former_placements.is_empty() && !slots.values().any(|it| is_outdated(target, it)) => {
+        Rollout::Done if !service.former_placements.is_empty() && !slots.values().any(|slot| is_outdated(target, slot)) => {
             Some(Service { former_placements: Vec::new(), ..service.clone() })
         }
         Rollout::Blocked if !is_unfinished() || slots.values().any(continues) => enter(Rollout::Running, ""),
@@ -64,7 +64,7 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
                 poll(draft);
                 return None;
             }
-            let (count, failed) = (blocked().count(), slots.values().filter_map(|it| failure(target, it, now)).count());
+            let (count, failed) = (blocked().count(), slots.values().filter_map(|slot| failure(target, slot, now)).count());
             let tasks = format!("{count} new {}", if count == 1 { "task" } else { "tasks" });
             match count {
                 0 if failed == 0 => enter(Rollout::Done, ""),
@@ -123,7 +123,7 @@ fn cause_of_failure(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Op
     let (config, mut count, mut cause) = (rollout::config(target.service), 0_u32, None);
     for (slot, (newest, _)) in slots.values().filter_map(|slot| Some((slot, failure(target, slot, now)?))) {
         let has_failed =
-            |it: &&Task| it.spec_version == newest.spec_version && matches!(verification::of(it, now), Verification::Failed(..));
+            |task: &&Task| task.spec_version == newest.spec_version && matches!(verification::of(task, now), Verification::Failed(..));
         let task = slot.tasks.iter().copied().rfind(has_failed).unwrap_or(newest);
         let error = task.error().trim_start_matches("task: ");
         count += 1;

@@ -29,7 +29,7 @@ const MAX_TASKS: usize = 20;
 const LONG_DELAY: Duration = Duration::from_secs(60);
 
 /// A remark about a restart delay that is so long that users would suspect a fault.
-pub(crate) fn long_delay(task: &Task) -> Option<String> {
+pub fn long_delay(task: &Task) -> Option<String> {
     let waits = task.observed() == TaskState::Pending && !task.is_blocked();
     let is_long = task.not_before().since(task.meta().created_at()) >= LONG_DELAY;
     (waits && is_long).then(|| format!("next restart at {}", skep_domain::volumes::utc(task.not_before_ns)))
@@ -61,7 +61,7 @@ pub fn of(state: &State, service: &Service) -> ServiceProgress {
 }
 
 /// Why a service that yields has no tasks. It follows the name of the service.
-pub(crate) fn yielding(service: &Service) -> String {
+pub fn yielding(service: &Service) -> String {
     let what = if service.is_job() { "place" } else { "data" };
     format!("was stopped by a deployment: service {} takes over its {what}", service.yields_to)
 }
@@ -113,7 +113,7 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
         progress.wanted += outdated_nodes(&tasks, &outdated, is_up);
     }
     let reports =
-        |task: &Task| state.node_of(task).is_some_and(|it| node_state(&it) == NodeState::Ready && !is_silent(&it));
+        |task: &Task| state.node_of(task).is_some_and(|node| node_state(&node) == NodeState::Ready && !is_silent(&node));
     progress.converged = progress.converged && !service.rebalancing && !surplus(state, service).any(reports);
     if !progress.converged && progress.wanted <= MAX_TASKS as u64 {
         add_prepared(&mut progress.tasks, service, &tasks);

@@ -8,13 +8,12 @@ use std::time::Duration;
 use skep_proto::id::{NetworkId, NodeFactsId, OwnedNetworkId, OwnedNodeId};
 use skep_proto::v1::{Node, NodeState, Service, Task, TaskChange, TaskState};
 use skep_state::{NodeBaseline, State};
-
-use crate::nodes::{is_lost, node_state};
-use crate::round::dirty::Straggler;
-use crate::round::draft::{Draft, Reason};
-use crate::round::inputs::Inputs;
-use crate::routing::runs_router;
-use crate::volumes::follows_data;
+use skep_domain::round::dirty::Straggler;
+use skep_domain::round::inputs::Inputs;
+use skep_domain::round::draft::{Draft, Reason};
+use skep_domain::routing::runs_router;
+use skep_domain::nodes::{is_lost, node_state};
+use skep_domain::volumes::follows_data;
 
 /// How long to wait for acknowledgements of the balancers.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -124,7 +123,7 @@ fn busy_tasks(state: &State, balancers: &mut Balancers) -> BTreeSet<String> {
     balancers.busy_routers.extend(balancers.known.advance(state));
     balancers.busy_routers.retain(|id| facts(id).is_some_and(|facts| !facts.busy_task_ids.is_empty()));
     let is_router = |id: &&OwnedNodeId| {
-        state.node(id).is_some_and(|it| node_state(&it) == NodeState::Ready && runs_router(state, &it))
+        state.node(id).is_some_and(|node| node_state(&node) == NodeState::Ready && runs_router(state, &node))
     };
-    balancers.busy_routers.iter().filter(is_router).filter_map(facts).flat_map(|it| it.busy_task_ids.clone()).collect()
+    balancers.busy_routers.iter().filter(is_router).filter_map(facts).flat_map(|facts| facts.busy_task_ids.clone()).collect()
 }

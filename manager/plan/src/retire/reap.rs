@@ -34,7 +34,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyHistory) {
     let history = defaults::task_history(&view);
     let has_ended_tasks = |id: &ServiceId| view.task_totals(id).ended > 0;
     let has_work = |id: &ServiceId| {
-        has_ended_tasks(id) || dirty.occupancy.contains_key(id) || view.service(id).is_some_and(|it| it.removing)
+        has_ended_tasks(id) || dirty.occupancy.contains_key(id) || view.service(id).is_some_and(|service| service.removing)
     };
     for (id, part) in dirty.services.take(&view, has_work) {
         let (last, before) = (dirty.occupancy.remove(&id), draft.activity());
@@ -63,7 +63,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyHistory) {
 /// Removes a service when none of its tasks can run any more. A task on a node that is down remains with its addresses
 /// until the node reports its end or is removed.
 fn complete_removal(draft: &mut Draft<'_>, view: &State, service: &Service, part: &Dirty) {
-    part.tasks(view, service).iter().filter(|it| it.observed().is_terminal()).for_each(|task| draft.remove(task.id()));
+    part.tasks(view, service).iter().filter(|task| task.observed().is_terminal()).for_each(|task| draft.remove(task.id()));
     let is_given_up = |task: &Task| task.desired_state() > TaskState::Running && is_lost(view, task);
     if view.tasks_of_service(service.id()).all(|task| task.observed().is_terminal() || is_given_up(task)) {
         draft.remove(service.id());
@@ -135,9 +135,9 @@ fn reap(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize, slot_removed:
     let limit = if slot_removed { 0 } else { limit };
     // The state of the slot follows from its newest task, and from the one to which it returns if that is withdrawn.
     let is_needed = |task: &Task| {
-        let newest = tasks.iter().find(|it| !it.withdrawn || it.deregistered_version == 0);
-        let last = tasks.iter().find(|it| !it.withdrawn && !it.is_prepared());
-        !slot_removed && newest.into_iter().chain(last).any(|it| it.id == task.id)
+        let newest = tasks.iter().find(|other| !other.withdrawn || other.deregistered_version == 0);
+        let last = tasks.iter().find(|other| !other.withdrawn && !other.is_prepared());
+        !slot_removed && newest.into_iter().chain(last).any(|other| other.id == task.id)
     };
     // A successor that never had a node is no history.
     let ended = tasks.iter().filter(|task| task.observed().is_terminal());

@@ -87,7 +87,7 @@ fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a
 /// such a task.
 fn former_writer<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
     let own = view.spec_of(task).filter(|spec| written(spec.container()).next().is_some())?;
-    let shares = |spec: &TaskSpec| written(spec.container()).any(|it| written(own.container()).any(|own| own == it));
+    let shares = |spec: &TaskSpec| written(spec.container()).any(|volume| written(own.container()).any(|own| own == volume));
     let keeps_data = |service: Arc<Service>, other: &Task| {
         let is_surplus =
             service.id == task.service_id && service.spec().replicas() == Some(1) && other.slot != task.slot;
@@ -111,7 +111,7 @@ fn earlier_in_slot<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option
     match task.slot {
         0 => view.tasks_of_node(node_id).find(in_same_slot),
         slot => {
-            view.tasks_of_slot(task.service_id(), slot).filter(|it| it.node_id() == Some(node_id)).find(in_same_slot)
+            view.tasks_of_slot(task.service_id(), slot).filter(|other| other.node_id() == Some(node_id)).find(in_same_slot)
         }
     }
 }

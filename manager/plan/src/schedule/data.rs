@@ -1,4 +1,4 @@
-//! Places the tasks that have data on a node. [`crate::volumes`] decides where they may run.
+//! Places the tasks that have data on a node. [`skep_domain::volumes`] decides where they may run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,49 +9,49 @@ use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Task, TaskState, Wait};
 use skep_state::State;
+use skep_domain::round::draft::Draft;
+use skep_domain::volumes::{AffinityInput, FirstPlacement, Mounters, VolumeAffinity, self};
+use skep_domain::constraint::{Mismatch, spread_value};
 
 use super::group::Group;
 use super::{Candidates, explain};
-use crate::constraint::{Mismatch, spread_value};
-use crate::round::draft::Draft;
-use crate::volumes::{self, FirstPlacement, Mounters, Site, SiteInput};
 
 /// How long a task with a new volume waits for nodes that have not reported their volumes. They need milliseconds, and
 /// one that never reports must not block the others.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where a task may run. `state` has the decisions of this round.
-pub(super) fn site(state: &State, mounters: &Mounters<'_>, group: &Group<'_>, task: &Task) -> Site {
-    traced_site(state, mounters, group, task, &mut BTreeSet::new())
+pub(super) fn affinity(state: &State, mounters: &Mounters<'_>, group: &Group<'_>, task: &Task) -> VolumeAffinity {
+    traced_affinity(state, mounters, group, task, &mut BTreeSet::new())
 }
 
-/// Like [`site`], and adds to `inputs` what the result depends on.
-pub(super) fn traced_site(
+/// Like [`affinity`], and adds to `inputs` what the result depends on.
+pub(super) fn traced_affinity(
     state: &State,
     mounters: &Mounters<'_>,
     group: &Group<'_>,
     task: &Task,
-    inputs: &mut BTreeSet<SiteInput>,
-) -> Site {
+    inputs: &mut BTreeSet<AffinityInput>,
+) -> VolumeAffinity {
     if !group.has_data {
-        return Site::Anywhere;
+        return VolumeAffinity::Anywhere;
     }
-    Site::of_task(state, mounters, task, inputs)
+    VolumeAffinity::of_task(state, mounters, task, inputs)
 }
 
 /// Why a task can run on no node.
-pub(super) fn obstacle(site: &Site) -> Option<(Wait, String)> {
-    match site {
-        Site::Moving(volume) => Some((Wait::Move, format!("volume {volume} is being moved"))),
-        Site::Blocked(Hinted { message, hint }) => Some((Wait::Data, format!("{message}; {hint}"))),
-        Site::Anywhere | Site::Node(..) | Site::First(_) => None,
+pub(super) fn obstacle(affinity: &VolumeAffinity) -> Option<(Wait, String)> {
+    match affinity {
+        VolumeAffinity::Moving(volume) => Some((Wait::Move, format!("volume {volume} is being moved"))),
+        VolumeAffinity::Blocked(Hinted { message, hint }) => Some((Wait::Data, format!("{message}; {hint}"))),
+        VolumeAffinity::Anywhere | VolumeAffinity::Node(..) | VolumeAffinity::First(_) => None,
     }
 }
 
 /// Whether a task of the group is new, or has waited for a move, and can only run on the node of its data.
 pub(super) fn returns_to_data(view: &State, mounters: &Mounters<'_>, group: &Group<'_>) -> bool {
     let is_first_attempt = |task: &Task| matches!(task.wait(), Wait::None | Wait::Move);
-    let is_tied = |task: &Task| matches!(site(view, mounters, group, task), Site::Node(..));
+    let is_tied = |task: &Task| matches!(affinity(view, mounters, group, task), VolumeAffinity::Node(..));
     group.has_data && group.unbound.iter().any(|task| is_first_attempt(task) && is_tied(task))
 }
 
@@ -74,15 +74,15 @@ impl Candidates {
                 draft.wake_at(until);
                 continue;
             }
-            let site = site(&draft.state, mounters, &group, task);
-            match (obstacle(&site), task.node_id(), site) {
+            let affinity = affinity(&draft.state, mounters, &group, task);
+            match (obstacle(&affinity), task.node_id(), affinity) {
                 (Some((wait, why)), ..) => explain::block(draft, task, wait, &why),
                 (None, Some(node), _) => bound.push((task, node.to_owned())),
-                (None, None, Site::Node(node, name)) => {
+                (None, None, VolumeAffinity::Node(node, name)) => {
                     ties.insert(task.slot, name);
                     bound.push((task, node));
                 }
-                (None, None, Site::First(first)) => {
+                (None, None, VolumeAffinity::First(first)) => {
                     match self.choose(view, &group, full, &first, draft.now) {
                         // The next slot has to see the load and the data of this one.
                         Some(node) => {

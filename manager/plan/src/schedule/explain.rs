@@ -7,15 +7,15 @@ use std::sync::Arc;
 use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId};
 use skep_proto::v1::{Availability, NodeState, Task, Wait};
 use skep_state::State;
+use skep_domain::round::draft::Draft;
+use skep_domain::facts::Taint;
+use skep_domain::constraint::Mismatch;
+use skep_domain::nodes::node_state;
+use skep_domain::defaults::TASKS_PER_NODE;
 
 use super::column::{Column, exchange};
 use super::group::Group;
 use super::table::{FAILURE_WINDOW, FAILURES, NodeTable, Refusal};
-use crate::constraint::Mismatch;
-use crate::defaults::TASKS_PER_NODE;
-use crate::facts::Taint;
-use crate::nodes::node_state;
-use crate::round::draft::Draft;
 
 /// The most avoided nodes that a message names. Each assigned task stores the message.
 const MAX_NAMED_NODES: usize = 10;
@@ -47,7 +47,7 @@ pub(super) fn bound(
     task: &Task,
     before: Option<&Arc<Task>>,
 ) -> String {
-    let Some(at) = node else { return "its node is not part of the cluster any more".to_owned() };
+    let Some(at) = node else { return "its node was removed from the cluster".to_owned() };
     let name = table.node(at).name();
     let reason = Obstacles::of(table, at, group, full).first();
     let why = match (before, reason) {
@@ -55,14 +55,14 @@ pub(super) fn bound(
             // The reason why the container does not stop, if its node has reported one.
             let error = Some(before.status().error.as_str()).filter(|error| !error.is_empty());
             let error = error.map(|error| format!(": {error}")).unwrap_or_default();
-            format!("task {} has not ended on node {name}{error}", before.name)
+            format!("waiting for task {} to stop on node {name}{error}", before.name)
         }
         _ => text(&[(reason, 1)].into()),
     };
     if !task.node_id.is_empty() {
         return why;
     }
-    let other_way = crate::volumes::way_out(group.ties.get(&task.slot).map_or("VOLUME", String::as_str));
+    let other_way = skep_domain::volumes::way_out(group.ties.get(&task.slot).map_or("VOLUME", String::as_str));
     let advice = match reason {
         Refusal::Constraint | Refusal::Platform | Refusal::Permission(_) => {
             format!("; another volume or directory would be empty, so let the service run there, or {other_way}")
@@ -82,7 +82,7 @@ pub(super) fn bound(
 /// Why none of the nodes that suit all services with a volume can take a task.
 pub(super) fn among(table: &NodeTable, nodes: &[OwnedNodeId], group: &Group<'_>, full: &[&NetworkId]) -> String {
     let nodes = nodes.iter().filter_map(|id| table.index_of(id));
-    format!("of the nodes that suit all services with its data: {}", on_nodes(table, nodes, group, full))
+    format!("among the nodes allowed for all services that share its data: {}", on_nodes(table, nodes, group, full))
 }
 
 /// Why the nodes with these indexes are not suitable for the tasks of a group.
@@ -128,7 +128,7 @@ impl Refusals {
             new.into_iter().for_each(|new| *self.counts.entry(new).or_default() += 1);
             let old = self.nodes.replace(at, new);
             old.into_iter().for_each(|old| *self.counts.entry(old).or_default() -= 1);
-            let [was_suitable, is_suitable] = [old, new].map(|it| (it == Some(Obstacles::default())).then_some(at));
+            let [was_suitable, is_suitable] = [old, new].map(|obstacles| (obstacles == Some(Obstacles::default())).then_some(at));
             exchange(&mut self.suitable, was_suitable, is_suitable);
             self.revision += u64::from(old != new);
         }

@@ -20,7 +20,7 @@ use super::{data, explain};
 pub(crate) fn is_schedulable_soon(view: &State, task: &Task) -> bool {
     if task.wait() == Wait::Address {
         let is_ending = |other: &Arc<Task>| other.occupies_node() && !other.in_service();
-        return view.tasks_of_service(task.service_id()).any(|it| is_ending(it) && view.absent_node_of(it).is_none());
+        return view.tasks_of_service(task.service_id()).any(|other| is_ending(other) && view.absent_node_of(other).is_none());
     }
     let Some(group) = group_of(view, task).filter(|_| task.is_blocked()) else { return false };
     let (full, yielding) = (group.full_networks(view, &mut Pools::default()), view.yielding_predecessor(task));

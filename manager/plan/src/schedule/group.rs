@@ -176,7 +176,7 @@ fn former_placement(view: &State, task: &Task) -> Option<Placement> {
     let keeps_spec = task.spec_version != service.spec_version && task.meta().created_ns > service.spec_ns;
     let (oldest, own) = (service.former_placements.first().filter(|_| keeps_spec)?, view.spec_of(task)?);
     let mut since = service.former_placements.iter().chain([service.spec().task().placement()]);
-    let former = since.find(|it| *it == own.placement()).unwrap_or(oldest);
+    let former = since.find(|placement| *placement == own.placement()).unwrap_or(oldest);
     (!skep_domain::volumes::has_data_outside(view, task, &Class::of(former))).then(|| former.clone())
 }
 
@@ -190,7 +190,7 @@ pub(super) fn next_task(view: &State, service: &Service, slot: u64) -> Task {
         replaces: kept.map(|_| Box::default()),
         spec_version: kept.map_or(service.spec_version, |task| task.spec_version),
         slot,
-        host_ports: kept.map_or_else(|| host_ports::in_spec(service).cloned().collect(), |it| it.host_ports.clone()),
+        host_ports: kept.map_or_else(|| host_ports::in_spec(service).cloned().collect(), |kept| kept.host_ports.clone()),
         ..Task::default()
     }
 }

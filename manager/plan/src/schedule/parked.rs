@@ -16,12 +16,12 @@ use skep_proto::id::{OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, S
 use skep_proto::time::UnixTime;
 use skep_proto::v1::Task;
 use skep_state::{Difference, State};
+use skep_domain::round::dirty::{changed_nodes, versions};
+use skep_domain::volumes::{AffinityInput, changed_inputs};
 
 use super::explain::MAX_TASKS_WITH_COUNTS;
 use super::group::{Needs, Precedence};
 use super::table::{Booking, Bookings};
-use crate::round::dirty::{changed_nodes, versions};
-use crate::volumes::{SiteInput, changed_inputs};
 
 /// The pending tasks of all services. Each is either parked or *due*.
 #[derive(Debug, Default)]
@@ -66,7 +66,7 @@ pub(super) enum Trigger {
     FullNetwork(OwnedNetworkId),
     /// This node changes, or its facts, tasks or bookings.
     Node(OwnedNodeId),
-    Site(SiteInput),
+    Affinity(AffinityInput),
 }
 
 /// The key of a queue. Its tasks need the same capacity on any node, and get it in the order of their services and ids.
@@ -151,7 +151,7 @@ impl ParkedTasks {
                 difference
                     .tasks_of(service_id)
                     .filter_map(|(old, new)| new.or(old))
-                    .for_each(|it| self.unpark(view, it));
+                    .for_each(|task| self.unpark(view, task));
             }
             // The service may have crossed the limit up to which its messages count nodes.
             if self.services.get(service_id).is_none_or(|tasks| tasks.parked.len() <= MAX_TASKS_WITH_COUNTS) {
@@ -159,10 +159,10 @@ impl ParkedTasks {
             }
         }
         versions(&difference.services).for_each(|service| self.wake_service(service.id()));
-        if self.by_trigger.keys().next_back().is_some_and(|last| matches!(last, Trigger::Node(_) | Trigger::Site(_))) {
+        if self.by_trigger.keys().next_back().is_some_and(|last| matches!(last, Trigger::Node(_) | Trigger::Affinity(_))) {
             changed_nodes(difference).into_iter().for_each(|id| self.wake(view, &Trigger::Node(id.to_owned())));
             for (first, last) in changed_inputs(view, difference).into_iter().map(RangeInclusive::into_inner) {
-                self.wake_range(view, Trigger::Site(first)..=Trigger::Site(last));
+                self.wake_range(view, Trigger::Affinity(first)..=Trigger::Affinity(last));
             }
         }
     }

@@ -125,7 +125,7 @@ impl Branch {
             return self.nodes.extend(new.filter(|new| new.may_suit).map(|new| new.rank));
         };
         let branch = self.branches.entry(Arc::clone(value)).or_default();
-        let key = |it: &Self| (!it.open.is_empty() || !it.nodes.is_empty()).then(|| (it.tasks, Arc::clone(value)));
+        let key = |branch: &Self| (!branch.open.is_empty() || !branch.nodes.is_empty()).then(|| (branch.tasks, Arc::clone(value)));
         let before = key(branch);
         branch.replace(rest, old, new);
         let after = key(branch);

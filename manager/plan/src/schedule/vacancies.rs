@@ -12,7 +12,7 @@ use skep_domain::allocate::{networks_of, shortage};
 use super::group::{Group, group_of, next_task, next_task_after_move};
 use super::table::{Booking, Bookings, NodeTable, fits_without};
 use super::{data, explain};
-use crate::schedule::arrivals;
+use super::arrivals::arrivals;
 
 /// The room that nodes have left, after the tasks that were given a node so far.
 pub(crate) struct Vacancies<'v> {
@@ -156,19 +156,19 @@ pub(super) fn nodes_to_book(view: &State, task: &Task, affinity: VolumeAffinity)
         VolumeAffinity::Node(node_id, _) => vec![node_id],
         VolumeAffinity::Moving(name) => {
             let record = view.volume(VolumeId::new(&name)).and_then(|volume| volume.moving.clone());
-            record.into_iter().flat_map(|it| [it.source_node_id.into(), it.target_node_id.into()]).collect()
+            record.into_iter().flat_map(|record| [record.source_node_id.into(), record.target_node_id.into()]).collect()
         }
         VolumeAffinity::Anywhere => {
             let earlier: Vec<_> = match task.node_id() {
-                Some(node) => view.tasks_of_node(node).filter(|it| it.service_id == task.service_id).collect(),
+                Some(node) => view.tasks_of_node(node).filter(|other| other.service_id == task.service_id).collect(),
                 None => view.tasks_of_slot(task.service_id(), task.slot).collect(),
             };
             let last = earlier
                 .into_iter()
-                .filter(|it| it.id != task.id && !it.withdrawn)
-                .max_by_key(|it| it.meta().created_ns);
+                .filter(|other| other.id != task.id && !other.withdrawn)
+                .max_by_key(|other| other.meta().created_ns);
             // Another specification may need more than the node has.
-            let node = last.filter(|it| it.spec_version == task.spec_version).and_then(|it| it.node_id());
+            let node = last.filter(|other| other.spec_version == task.spec_version).and_then(|other| other.node_id());
             node.map(ToOwned::to_owned).into_iter().collect()
         }
         VolumeAffinity::First(_) | VolumeAffinity::Blocked(_) => Vec::new(),

@@ -39,7 +39,8 @@ pub(super) enum StandbyStep {
 
 /// Why volumes lack the protection that they ask for.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unprotected {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum Unprotected {
     #[error("{0}")]
     Immovable(#[from] MoveError),
     #[error("node {0} {1}")]
@@ -67,7 +68,7 @@ pub(crate) enum Unprotected {
 }
 
 /// Volumes that are tied together, of which one has a standby or asks for one.
-pub(crate) struct StandbyGroup<'a> {
+pub struct StandbyGroup<'a> {
     state: &'a State,
     mounters: &'a Mounters<'a>,
     first: &'a Volume,
@@ -75,12 +76,12 @@ pub(crate) struct StandbyGroup<'a> {
 }
 
 /// Each such group that a service uses, with its first volume.
-pub(crate) fn groups<'a>(
+pub fn groups<'a>(
     state: &'a State,
     mounters: &'a Mounters<'a>,
 ) -> Vec<(&'a Volume, Result<StandbyGroup<'a>, MoveError>)> {
     let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
-    for first in state.volumes_with_standby().map(Arc::as_ref).filter(|it| it.has_data && !it.services.is_empty()) {
+    for first in state.volumes_with_standby().map(Arc::as_ref).filter(|volume| volume.has_data && !volume.services.is_empty()) {
         if !seen.contains(&first.id) {
             let group = VolumeGroup::of(state, mounters, first.clone());
             seen.extend(group.iter().flat_map(|group| group.volumes.keys().cloned()));
@@ -116,7 +117,7 @@ impl<'a> StandbyGroup<'a> {
 
     /// # Errors
     /// The volumes ask for a standby that would not take over now.
-    pub(crate) fn require_protection(&self, now: UnixTime) -> Result<(), Unprotected> {
+    pub fn require_protection(&self, now: UnixTime) -> Result<(), Unprotected> {
         let Some(failover) = failover_of(self.volumes()).filter(|_| self.is_intact()) else { return Ok(()) };
         self.require_eligible()?;
         if !self.is_in_one_subvolume() {

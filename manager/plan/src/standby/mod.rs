@@ -22,13 +22,13 @@ mod orders;
 
 use skep_proto::id::OwnedTaskId;
 use skep_proto::v1::{Standby, Volume};
-use skep_domain::volumes::pair::{Pair, answers, view};
+use skep_domain::volumes::pair::{Pair, answers};
 use skep_domain::volumes::moves::with_record;
 use skep_domain::round::draft::Draft;
 use skep_domain::volumes::Mounters;
 
 use group::StandbyStep;
-pub(crate) use group::{Unprotected, groups};
+pub use group::{Unprotected, groups};
 pub(crate) use orders::{affected_nodes, needs_image, orders};
 
 /// The planner's step. Few volumes have a standby, so no changes are tracked.
@@ -55,7 +55,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, ids: &mut dyn FnMut() -> OwnedTaskId) {
         match group.next(draft.now, &mut || ids().to_string()) {
             StandbyStep::Wait(until) => until.into_iter().for_each(|until| draft.wake_at(until)),
             StandbyStep::Store(standby) => store(draft, group.volumes(), standby.as_ref()),
-            StandbyStep::Move(record) => group.volumes().for_each(|it| _ = draft.put_record(with_record(it, &record))),
+            StandbyStep::Move(record) => group.volumes().for_each(|volume| _ = draft.put_record(with_record(volume, &record))),
         }
     }
 }

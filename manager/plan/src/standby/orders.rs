@@ -1,4 +1,4 @@
-//! What an owner and its standby are told. No other node learns of the copy.
+//! What a primary and its standby are told. No other node learns of the copy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,18 +6,19 @@ use std::sync::Arc;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{ContainerSpec, MovePhase, Node, StandbyOrder, StandbyOrders};
 use skep_state::{Difference, State};
+use skep_domain::volumes::pair::Pair;
+use skep_domain::volumes;
 
-use super::pair::Pair;
-use crate::{moves, volumes};
+use crate::moves;
 
 /// The orders of a node. `None`: it has none.
 pub(crate) fn orders(state: &State, node_id: &NodeId) -> Option<StandbyOrders> {
     let mut orders = StandbyOrders::default();
     for pair in Pair::all(state) {
         if pair.standby.node_id == node_id.as_str() {
-            let owner = pair.owner().filter(|_| pair.moving().is_none_or(|it| it.phase() != MovePhase::Switched));
-            orders.incoming.push(StandbyOrder { images: images(state, &pair), ..order(&pair, owner) });
-        } else if pair.owner_id() == node_id.as_str() {
+            let primary = pair.primary().filter(|_| pair.moving().is_none_or(|record| record.phase() != MovePhase::Switched));
+            orders.incoming.push(StandbyOrder { images: images(state, &pair), ..order(&pair, primary) });
+        } else if pair.primary_id() == node_id.as_str() {
             orders.outgoing.push(order(&pair, pair.node()));
         }
     }
@@ -31,7 +32,7 @@ fn order(pair: &Pair<'_>, peer: Option<Arc<Node>>) -> StandbyOrder {
         volumes: pair.names(),
         peer_node_id: peer.id.clone(),
         peer_address: peer.description().data_path_address.clone(),
-        term: pair.standby.term,
+        epoch: pair.standby.epoch,
         is_fenced: pair.standby.is_fenced,
         is_revoked: pair.moving().is_some_and(|record| record.adopt && record.standby_id == pair.standby.id),
         images: Vec::new(),

@@ -1,9 +1,10 @@
 //! What a test lets happen to machines, tasks and the leader.
 
-use skep_plan::{LeaderTime, Planner};
+use skep_plan::Planner;
 use skep_proto::id::{NodeId, TaskId};
 use skep_proto::time::duration;
 use skep_proto::v1::{Action, PortAnswer, TaskState};
+use skep_domain::round::inputs::LeaderTime;
 
 use super::Stepper;
 use crate::script::MachineEvent;
@@ -103,7 +104,7 @@ impl Stepper {
 
     fn end_as(&mut self, id: &str, end: Option<End>) {
         let (now, Some(task)) = (self.time(), self.state.task(TaskId::new(id))) else { return };
-        if let Some(machine) = self.world.machines.get_mut(&task.node_id).filter(|it| it.is_connected()) {
+        if let Some(machine) = self.world.machines.get_mut(&task.node_id).filter(|machine| machine.is_connected()) {
             machine.end_task(id, end, &mut self.world.processes, &mut self.managers, now);
             self.commit_reports();
         }

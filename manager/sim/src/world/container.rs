@@ -219,7 +219,7 @@ impl TaskRunner {
             (None, TaskState::Failed) => format!("task: non-zero exit ({exit_code})"),
             (None, TaskState::Running) => match facts.readiness {
                 Readiness::Failing(FailedCheck::ClosedPorts(_)) => {
-                    "task: it accepts no connections on its published ports".into()
+                    "task: not accepting connections on its published ports".into()
                 }
                 Readiness::Failing(failed_check) => format!("task: it fails its probe: {failed_check:?}"),
                 _ => String::new(),

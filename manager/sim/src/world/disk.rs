@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
 
-use skep_lifecycle::volume::{VolumeUse, admits, first_stamp, may_create, next_stamp};
+use skep_lifecycle::volume::{VolumeUse, admits, first_data_version, may_create, next_data_version};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{NodeVolumes, VolumeClaim, VolumeFacts, VolumeStamp};
+use skep_proto::v1::{NodeVolumes, VolumeClaim, VolumeFacts, DataVersion};
 
 use super::Behaviour;
 use super::standby::StoredStandby;
@@ -23,10 +23,10 @@ pub(crate) struct Disk {
     pub(super) frozen: BTreeSet<String>,
     /// The copies that moves to this machine have made so far.
     pub(super) incoming: BTreeMap<String, VolumeCopy>,
-    /// The names of those whose moves have failed. Like kept copies, they do not expire in the model.
+    /// The names of those whose moves have failed. Like retained copies, they do not expire in the model.
     pub(super) incomplete: BTreeSet<String>,
     /// The copies that moves from this machine have left behind.
-    pub(super) kept: BTreeMap<String, VolumeCopy>,
+    pub(super) retained: BTreeMap<String, VolumeCopy>,
     /// By the id of the copy.
     pub(super) standbys: BTreeMap<String, StoredStandby>,
     /// The anonymous volumes of ended processes, each with the name of its service.
@@ -38,9 +38,9 @@ pub(crate) struct Disk {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct VolumeCopy {
     pub(crate) content: Content,
-    pub(super) stamp: Option<VolumeStamp>,
+    pub(super) data_version: Option<DataVersion>,
     pub(super) subvolume: String,
-    /// The term, and the deadline.
+    /// The epoch, and the deadline.
     pub(super) lease: Option<(i64, UnixTime)>,
     created: UnixTime,
     changed: UnixTime,
@@ -90,22 +90,22 @@ impl Disk {
             return Poll::Ready(Err(Error::NoVolume));
         }
         let identity = self.new_identity(now);
-        let empty = VolumeCopy { created: now, stamp: Some(first_stamp(identity)), ..VolumeCopy::default() };
+        let empty = VolumeCopy { created: now, data_version: Some(first_data_version(identity)), ..VolumeCopy::default() };
         let volume = self.volumes.entry(name.into()).or_insert(empty);
-        if !admits(&claim, volume.stamp) {
+        if !admits(&claim, volume.data_version) {
             return Poll::Ready(Err(Error::OtherData));
         }
-        volume.stamp = next_stamp(&claim, volume.stamp, VolumeUse::StartOrEnd, identity);
+        volume.data_version = next_data_version(&claim, volume.data_version, VolumeUse::StartOrEnd, identity);
         Poll::Ready(Ok(()))
     }
 
-    /// Brings the stamps in line with the claims. `closed`: the volume of a process that has just ended.
-    pub(super) fn advance_stamps(&mut self, claims: &[VolumeClaim], closed: Option<&str>, now: UnixTime) {
+    /// Brings the data versions in line with the claims. `closed`: the volume of a process that has just ended.
+    pub(super) fn advance_data_versions(&mut self, claims: &[VolumeClaim], closed: Option<&str>, now: UnixTime) {
         let identity = self.new_identity(now);
         for claim in claims {
             if let Some(volume) = self.volumes.get_mut(&claim.name) {
                 let used = if closed == Some(&claim.name) { VolumeUse::StartOrEnd } else { VolumeUse::Idle };
-                volume.stamp = next_stamp(claim, volume.stamp, used, identity);
+                volume.data_version = next_data_version(claim, volume.data_version, used, identity);
             }
         }
     }
@@ -133,13 +133,13 @@ impl Disk {
             created_ns: volume.created.as_ns(),
             changed_ns: volume.changed.as_ns(),
             is_plain: true,
-            stamp: volume.stamp,
+            data_version: volume.data_version,
             subvolume: volume.subvolume.clone(),
             ..VolumeFacts::default()
         };
         NodeVolumes {
             present: self.volumes.iter().map(|(name, volume)| (name.clone(), facts(volume))).collect(),
-            kept: self.kept.iter().map(|(name, volume)| (name.clone(), volume.changed.as_ns())).collect(),
+            retained: self.retained.iter().map(|(name, volume)| (name.clone(), volume.changed.as_ns())).collect(),
             incomplete: self.incomplete.iter().cloned().collect(),
             free_bytes: self.free_bytes,
             left: self.left.clone(),

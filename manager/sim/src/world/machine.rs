@@ -26,7 +26,7 @@ pub(crate) struct NodeMachine {
     pub(crate) last_event: UnixTime,
     pub(super) is_daemon_stopped: bool,
     pub(crate) is_unreachable: bool,
-    /// Whether it reaches its standbys and their owners, if that differs from the rest.
+    /// Whether it reaches its standbys and their primaries, if that differs from the rest.
     peers: Option<bool>,
     pub(super) standby: StandbyMemory,
     snapshot: Option<Disk>,
@@ -114,10 +114,10 @@ impl NodeMachine {
             return;
         }
         let claims = &self.assignment.volumes;
-        self.disk.advance_stamps(claims, None, now);
+        self.disk.advance_data_versions(claims, None, now);
         let mut host =
             Host { disk: &mut self.disk, claims, reservations: &mut self.reservations, processes, routers, now };
-        self.containers.values_mut().for_each(|it| it.lifecycle.goal.without_manager = self.is_unreachable);
+        self.containers.values_mut().for_each(|container| container.lifecycle.goal.without_manager = self.is_unreachable);
         while self.containers.values_mut().any(|container| container.step(&mut host)) {}
         self.containers.retain(|_, container| container.lifecycle.next() != Command::Forget);
     }

@@ -27,7 +27,7 @@ pub(super) fn apply_orders(machine: &mut NodeMachine) {
     disk.frozen.retain(|name| !orders.thaw.contains(name));
     for name in &orders.retire {
         if disk.frozen.remove(name) {
-            disk.kept.extend(disk.volumes.remove_entry(name));
+            disk.retained.extend(disk.volumes.remove_entry(name));
         }
     }
     disk.incomplete.extend(disk.incoming.keys().cloned());
@@ -61,7 +61,7 @@ pub(super) fn advance(machines: &mut BTreeMap<String, NodeMachine>, processes: &
 }
 
 pub(super) fn facts(machine: &NodeMachine) -> Option<MoveFacts> {
-    let reports = machine.transfers.iter().map(|(id, it)| MoveReport { id: id.clone(), ..it.report.clone() });
+    let reports = machine.transfers.iter().map(|(id, transfer)| MoveReport { id: id.clone(), ..transfer.report.clone() });
     let facts = MoveFacts { reports: reports.collect(), frozen_volumes: machine.disk.frozen.iter().cloned().collect() };
     (facts != MoveFacts::default()).then_some(facts)
 }
@@ -126,7 +126,7 @@ fn copy(order: &MoveOrder, source: &NodeMachine, processes: &[TaskProcess], targ
 }
 
 fn require_copies(order: &MoveOrder, disk: &Disk) -> Result<(), Error> {
-    let has_all = names(order).all(|name| disk.volumes.contains_key(name) || disk.kept.contains_key(name));
+    let has_all = names(order).all(|name| disk.volumes.contains_key(name) || disk.retained.contains_key(name));
     has_all.then_some(()).ok_or(Error::NoVolume)
 }
 
@@ -135,11 +135,11 @@ fn install(order: &MoveOrder, disk: &mut Disk) -> Result<(), Error> {
         if !order.standby_id.is_empty() {
             standby::promote(&order.standby_id, name, disk)?;
         } else if !disk.volumes.contains_key(name) || disk.frozen.contains(name) && disk.incoming.contains_key(name) {
-            let copies = if order.adopt { &mut disk.kept } else { &mut disk.incoming };
+            let copies = if order.adopt { &mut disk.retained } else { &mut disk.incoming };
             let mut volume = copies.remove(name).ok_or(Error::NoVolume)?;
-            (volume.stamp, volume.lease) = (None, None);
+            (volume.data_version, volume.lease) = (None, None);
             disk.volumes.insert(name.clone(), volume);
-            disk.kept.remove(name);
+            disk.retained.remove(name);
         }
     }
     Ok(())

@@ -25,7 +25,7 @@ pub(super) struct StoredStandby {
 pub(super) struct StandbyMemory {
     /// By the id of the copy, each with the error of its last pass.
     ledgers: BTreeMap<String, (StandbyLedger, String)>,
-    /// By term: when it began or was last granted, and whether the daemon has complained.
+    /// By epoch: when it began or was last granted, and whether the daemon has complained.
     grants: BTreeMap<i64, (UnixTime, bool)>,
     pub(super) next_request: Option<UnixTime>,
 }
@@ -37,20 +37,20 @@ pub(super) fn apply_orders(machine: &mut NodeMachine, processes: &[TaskProcess],
     let claims = &machine.assignment.volumes;
     for (name, volume) in &mut disk.volumes {
         let order = orders.outgoing.iter().find(|order| order.volumes.contains(name));
-        let is_owner = claims.iter().any(|claim| claim.name == *name && claim.named);
-        volume.lease = match lease_change(volume.lease.map_or(0, |(term, _)| term), order, is_owner) {
+        let is_primary = claims.iter().any(|claim| claim.name == *name && claim.named);
+        volume.lease = match lease_change(volume.lease.map_or(0, |(epoch, _)| epoch), order, is_primary) {
             LeaseChange::Keep => volume.lease,
             LeaseChange::Lift => None,
-            LeaseChange::Begin(term, time) => Some((term, now + time)),
+            LeaseChange::Begin(epoch, time) => Some((epoch, now + time)),
         };
     }
     for order in &orders.incoming {
         disk.standbys.entry(order.id.clone()).or_default().is_revoked = order.is_revoked;
-        machine.standby.ledgers.entry(order.id.clone()).and_modify(|it| it.0.is_revoked = order.is_revoked);
+        machine.standby.ledgers.entry(order.id.clone()).and_modify(|ledger| ledger.0.is_revoked = order.is_revoked);
     }
     for (id, ended) in disk.standbys.extract_if(.., |id, _| orders.incoming.iter().all(|order| order.id != *id)) {
         machine.standby.ledgers.remove(&id);
-        disk.kept.extend(ended.volumes);
+        disk.retained.extend(ended.volumes);
     }
     for name in claims.iter().filter(|claim| claim.superseded).map(|claim| &claim.name) {
         let is_free = !disk.frozen.contains(name) && !open.contains(name);
@@ -62,7 +62,7 @@ pub(super) fn apply_orders(machine: &mut NodeMachine, processes: &[TaskProcess],
 
 fn displace(disk: &mut Disk, name: &str) {
     if let Some(mut former) = disk.volumes.remove(name) {
-        (former.stamp, former.lease) = (None, None);
+        (former.data_version, former.lease) = (None, None);
         disk.volumes.insert(format!("{name}-former"), former);
     }
 }
@@ -79,14 +79,14 @@ pub(super) fn fence(machine: &NodeMachine, processes: &mut [TaskProcess], now: U
 
 /// Lets each daemon ask for its leases and snapshots.
 pub(super) fn advance(machines: &mut BTreeMap<String, NodeMachine>, now: UnixTime) {
-    let is_due = |it: &&NodeMachine| {
-        it.assignment.standby.is_some() && !it.is_daemon_stopped && it.standby.next_request <= Some(now)
+    let is_due = |machine: &&NodeMachine| {
+        machine.assignment.standby.is_some() && !machine.is_daemon_stopped && machine.standby.next_request <= Some(now)
     };
     for name in Vec::from_iter(machines.values().filter(is_due).map(|machine| machine.name.clone())) {
         let Some(mut machine) = machines.remove(&name) else { continue };
         let (orders, has_peers) = (machine.assignment.standby.clone().unwrap_or_default(), machine.reaches_peers());
         machine.standby.next_request = Some(now + RENEWAL_INTERVAL);
-        machine.standby.grants.retain(|term, _| orders.outgoing.iter().any(|order| order.term == *term));
+        machine.standby.grants.retain(|epoch, _| orders.outgoing.iter().any(|order| order.epoch == *epoch));
         for order in &orders.outgoing {
             let peer = machines.get_mut(&order.peer_node_id).filter(|peer| has_peers && peer.reaches_peers());
             renew(&mut machine, order, peer, now);
@@ -107,15 +107,15 @@ pub(super) fn advance(machines: &mut BTreeMap<String, NodeMachine>, now: UnixTim
     }
 }
 
-fn renew(owner: &mut NodeMachine, order: &StandbyOrder, standby: Option<&mut NodeMachine>, now: UnixTime) {
-    let volumes = owner.disk.volumes.iter_mut().filter(|(name, _)| order.volumes.contains(name));
-    let leases: Vec<_> = volumes.filter_map(|(_, it)| it.lease.as_mut()).filter(|it| it.0 == order.term).collect();
+fn renew(primary: &mut NodeMachine, order: &StandbyOrder, standby: Option<&mut NodeMachine>, now: UnixTime) {
+    let volumes = primary.disk.volumes.iter_mut().filter(|(name, _)| order.volumes.contains(name));
+    let leases: Vec<_> = volumes.filter_map(|(_, volume)| volume.lease.as_mut()).filter(|lease| lease.0 == order.epoch).collect();
     if leases.len() < order.volumes.len() {
         return;
     }
-    let (granted, complains) = owner.standby.grants.entry(order.term).or_insert((now, false));
+    let (granted, complains) = primary.standby.grants.entry(order.epoch).or_insert((now, false));
     let ledger = standby.and_then(|standby| standby.standby.ledgers.get_mut(&order.id));
-    if ledger.is_some_and(|(ledger, _)| ledger.grant(order.term, moment(now))) {
+    if ledger.is_some_and(|(ledger, _)| ledger.grant(order.epoch, moment(now))) {
         leases.into_iter().for_each(|lease| lease.1 = now + LEASE);
         *granted = now;
     }
@@ -123,12 +123,12 @@ fn renew(owner: &mut NodeMachine, order: &StandbyOrder, standby: Option<&mut Nod
 }
 
 /// One complete pass.
-pub(super) fn pull(id: &str, owner: &NodeMachine, disk: &mut Disk, now: UnixTime) -> Result<(), Error> {
-    let mut orders = owner.assignment.standby.iter().flat_map(|orders| &orders.outgoing);
+pub(super) fn pull(id: &str, primary: &NodeMachine, disk: &mut Disk, now: UnixTime) -> Result<(), Error> {
+    let mut orders = primary.assignment.standby.iter().flat_map(|orders| &orders.outgoing);
     let copy = |name: &String| {
-        let claim = owner.assignment.volumes.iter().find(|claim| claim.name == *name && claim.named)?;
-        let mut copy = owner.disk.volumes.get(name).filter(|volume| admits(claim, volume.stamp))?.clone();
-        (copy.subvolume, copy.stamp, copy.lease) = (id.to_owned(), None, None);
+        let claim = primary.assignment.volumes.iter().find(|claim| claim.name == *name && claim.named)?;
+        let mut copy = primary.disk.volumes.get(name).filter(|volume| admits(claim, volume.data_version))?.clone();
+        (copy.subvolume, copy.data_version, copy.lease) = (id.to_owned(), None, None);
         Some((name.clone(), copy))
     };
     let volumes = orders.find(|order| order.id == id).and_then(|order| order.volumes.iter().map(copy).collect());
@@ -150,7 +150,7 @@ pub(super) fn promote(id: &str, name: &str, disk: &mut Disk) -> Result<(), Error
     if disk.volumes.get(name).is_none_or(|volume| volume.subvolume != id) {
         let copy = disk.standbys.get_mut(id).and_then(|stored| stored.volumes.remove(name)).ok_or(Error::NoVolume)?;
         displace(disk, name);
-        disk.kept.remove(name);
+        disk.retained.remove(name);
         disk.volumes.insert(name.to_owned(), copy);
     }
     Ok(())
@@ -162,7 +162,7 @@ pub(super) fn facts(machine: &NodeMachine, now: UnixTime) -> Option<StandbyFacts
     };
     Some(StandbyFacts {
         copies: machine.assignment.standby.as_ref()?.incoming.iter().filter_map(report).collect(),
-        unanswered_terms: machine.standby.grants.iter().filter(|(_, it)| it.1).map(|(term, _)| *term).collect(),
+        unanswered_epochs: machine.standby.grants.iter().filter(|(_, grant)| grant.1).map(|(epoch, _)| *epoch).collect(),
         unsupported: String::new(),
     })
 }

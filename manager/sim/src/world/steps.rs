@@ -101,14 +101,14 @@ impl NodeMachine {
 
     /// The machine would let a task wait for its address or for the volume of its slot. The planner must not need that.
     fn check_releases(&self) {
-        for waiting in self.containers.values().filter(|it| it.lifecycle.next() == Command::Reserve) {
-            for active in self.containers.values().filter(|it| it.lifecycle.facts.sandbox.is_open()) {
+        for waiting in self.containers.values().filter(|container| container.lifecycle.next() == Command::Reserve) {
+            for active in self.containers.values().filter(|container| container.lifecycle.facts.sandbox.is_open()) {
                 let (new, old) = (&waiting.workload, &active.workload);
-                let has_address = |address| old.task.networks.iter().any(|it| &it.address == address);
-                let has_volume = |name| old.spec.container().volumes_of_node().any(|it| &it.source == name);
-                let collides = new.task.networks.iter().any(|it| has_address(&it.address))
+                let has_address = |address| old.task.networks.iter().any(|attachment| &attachment.address == address);
+                let has_volume = |name| old.spec.container().volumes_of_node().any(|mount| &mount.source == name);
+                let collides = new.task.networks.iter().any(|attachment| has_address(&attachment.address))
                     || SlotId::of(&new.task) == SlotId::of(&old.task)
-                        && new.spec.container().volumes_of_node().any(|it| has_volume(&it.source));
+                        && new.spec.container().volumes_of_node().any(|mount| has_volume(&mount.source));
                 assert!(!collides, "{} may start while {} has its address or volume", new.task.name, old.task.name);
             }
         }

@@ -337,7 +337,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 w.rest(1);
             },
             &["web degraded"],
-            "skep service failures web",
+            ", restarting\nskep service failures web",
         ),
         (
             "an update is in progress",

@@ -1,12 +1,12 @@
-//! The voters for the floating address.
+//! The voters for the floating IP.
 
-use skep_plan::routing::settings;
 use skep_proto::id::NodeFactsId;
+use skep_domain::routing::settings;
 
 use super::*;
 
 fn voters(w: &Stepper) -> BTreeSet<String> {
-    settings::stored(&w.state).floating.iter().flat_map(|it| &it.voters).map(|it| it.node_id.clone()).collect()
+    settings::stored(&w.state).floating.iter().flat_map(|floating| &floating.voters).map(|voter| voter.node_id.clone()).collect()
 }
 
 /// The voters after a minute. Checks that they change one by one, and that no lease spans two changes.
@@ -25,7 +25,7 @@ fn later(w: &mut Stepper) -> BTreeSet<String> {
 
 fn with_address(nodes: usize) -> Stepper {
     let mut w = Stepper::new(nodes);
-    let request = UpdateRoutingRequest { floating_address: Some("203.0.113.9".into()), ..Default::default() };
+    let request = UpdateRoutingRequest { floating_ip: Some("203.0.113.9".into()), ..Default::default() };
     w.must(vec![Action::put(settings::updated(&w.state, request).unwrap())]);
     w.rest(1);
     w
@@ -64,7 +64,7 @@ fn voters_change_one_by_one_and_only_with_a_majority() {
     w.rest(10);
     // A restore gives them up, if no voter answers.
     let restored = |answering: &str| {
-        skep_plan::routing::with_sole_voter(&w.state, skep_proto::id::NodeId::new("node0"), |id| id == answering)
+        skep_domain::routing::with_sole_voter(&w.state, skep_proto::id::NodeId::new("node0"), |id| id == answering)
     };
     assert!(restored("node1").is_none() && restored("other").is_some());
     (3..6).for_each(|n| w.add_node(&format!("node{n}")));

@@ -48,8 +48,8 @@ fn web(replicas: u64) -> ServiceSpec {
 
 /// Whether the message of some condition contains this text.
 fn reports(w: &Stepper, text: &str) -> bool {
-    let observed = skep_plan::conditions::Observations { now: UnixTime::from_ns(w.now), ..Default::default() };
-    skep_plan::conditions::of_swarm(&w.state, &observed).conditions.iter().any(|it| it.message.contains(text))
+    let observed = skep_health::conditions::Observations { now: UnixTime::from_ns(w.now), ..Default::default() };
+    skep_health::conditions::of_swarm(&w.state, &observed).conditions.iter().any(|condition| condition.message.contains(text))
 }
 
 fn world(nodes: usize) -> Stepper {

@@ -626,16 +626,13 @@ fn a_recovery_adopts_all_its_volumes_or_none() {
 }
 
 #[test]
-fn tokens_leave_room_for_other_backups_and_those_that_wait_are_a_condition() {
+fn a_stack_leaves_room_for_other_backups_and_those_that_wait_are_a_condition() {
     use skep_health::conditions;
     use skep_domain::volumes::swarm_backups;
 
     let mut w = world();
-    for stack in ["a", "b", "c"] {
-        w.must(vec![Action::put(StackGrants { id: stack.into(), of_tokens: true, ..StackGrants::default() })]);
-    }
     let of_node = Volume { node_id: "node0".into(), has_data: true, ..Volume::default() };
-    for id in ["a_1", "a_2", "b_1", "c_1"] {
+    for id in ["a_1", "a_2", "a_3"] {
         w.must(vec![Action::put(Volume { id: id.into(), stack: id[..1].into(), ..of_node.clone() })]);
     }
     // The others have had a backup since.
@@ -648,12 +645,12 @@ fn tokens_leave_room_for_other_backups_and_those_that_wait_are_a_condition() {
     w.change_cluster(|cluster| cluster.backups = Some(SwarmBackups { round: 1, round_ns: now, ..SwarmBackups::default() }));
     let ids = |parts: &[swarm_backups::BackupPart]| parts.iter().map(|part| part.id().to_owned()).collect::<Vec<_>>();
     let running = swarm_backups::due(&w.state, UnixTime::from_ns(now), &[]);
-    assert_eq!(ids(&running), ["a_1", "b_1", "data"]);
+    assert_eq!(ids(&running), ["a_1", "a_2", "data"]);
     assert_eq!(ids(&swarm_backups::due(&w.state, later, &running)), [""], "the state needs no place");
 
     let is_reported = |w: &Stepper| {
         let report = conditions::of_swarm(&w.state, &conditions::Observations::default());
-        report.conditions.iter().any(|condition| condition.message.contains("backup of volume log had not ended"))
+        report.conditions.iter().any(|condition| condition.message.contains("backup of volume log did not finish"))
     };
     assert!(!is_reported(&w));
     let change = BackupChange { kind: Some(backup_change::Kind::BeginRound(2)), volume: String::new() };

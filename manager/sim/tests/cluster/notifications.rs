@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_plan::conditions::{self, Observations, kind_name};
-use skep_plan::notifications::outbox::{self, DeliveryFailure};
-use skep_plan::notifications::{Notifier, outage};
-use skep_plan::validate;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::ConditionKind as Kind;
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
+use skep_health::notifications::{Notifier, outage};
+use skep_domain::text::kind_name;
+use skep_health::outbox::{DeliveryFailure, self};
+use skep_health::conditions::{Observations, self};
+use skep_admission::validate;
 
 use crate::fixtures::{SECOND, Stepper, container};
 
@@ -24,7 +25,7 @@ struct Watched {
 impl Watched {
     fn new(mut world: Stepper, severity: Severity) -> Self {
         let request = NotificationTarget { id: "ops".into(), severity: severity.into(), ..Default::default() };
-        world.must(vec![Action::put(validate::notification_target(&world.state, &request).unwrap())]);
+        world.must(vec![Action::put(skep_health::notifications::new_target(&world.state, &request).unwrap())]);
         Self { world, notifier: Notifier::default(), messages: Vec::new() }
     }
 
@@ -61,7 +62,7 @@ impl Watched {
             let observed = Observations { now: UnixTime::from_ns(self.world.now), ..Observations::default() };
             let mut report = conditions::of_swarm(&self.world.state, &observed);
             // The simulated nodes report no facts.
-            report.conditions.iter_mut().filter(|it| it.kind() == Kind::NotReported).for_each(|it| it.severity = 0);
+            report.conditions.iter_mut().filter(|condition| condition.kind() == Kind::NotReported).for_each(|condition| condition.severity = 0);
             self.plan(&report);
             self.deliver();
         }
@@ -94,7 +95,7 @@ fn parse(text: &str) -> Vec<Condition> {
         };
         let subject =
             ConditionSubject { kind: subject.into(), id: name.into(), name: name.into(), stack: String::new() };
-        let kind = (0..100).filter_map(|number| Kind::try_from(number).ok()).find(|it| kind_name(*it) == kind).unwrap();
+        let kind = (0..100).filter_map(|number| Kind::try_from(number).ok()).find(|known| kind_name(*known) == kind).unwrap();
         let severity = match text.chars().last() {
             Some('!') => Severity::Critical,
             Some('.') => Severity::Notice,
@@ -185,7 +186,7 @@ fn many_broken_services_do_not_silence_nodes_or_other_stacks() {
     for (stack, expected) in [("shop", "Began n1 down, Began db failed"), ("", "Began n1 down")] {
         let mut watched = Watched::new(Stepper::new(0), Severity::Warning);
         let mut conditions: Vec<_> = (0..250).flat_map(|number| parse(&format!("web{number} failed!"))).collect();
-        conditions.iter_mut().flat_map(|it| &mut it.subject).for_each(|subject| subject.stack = stack.into());
+        conditions.iter_mut().flat_map(|condition| &mut condition.subject).for_each(|subject| subject.stack = stack.into());
         watched.show(60, conditions.clone());
         watched.messages.clear();
         watched.show(20, [conditions, parse("n1 down!, db failed!")].concat());
@@ -212,7 +213,7 @@ fn a_failed_update_has_one_message() {
         assert_eq!(watched.outline(), expected);
 
         let request = NotificationTarget { id: "later".into(), severity: 1, ..NotificationTarget::default() };
-        let later = validate::notification_target(&watched.world.state, &request).unwrap();
+        let later = skep_health::notifications::new_target(&watched.world.state, &request).unwrap();
         assert_eq!(later.failed_deployments, watched.target().failed_deployments, "a new target gets no old failures");
     }
 }

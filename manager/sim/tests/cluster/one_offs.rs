@@ -1,9 +1,10 @@
 //! The one-off tasks of `skep service run`.
 
 use skep_plan::assignment::network_items;
-use skep_plan::{one_off, progress};
+use skep_plan::progress;
 use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::v1::*;
+use skep_domain::one_off;
 
 use crate::fixtures::{SECOND, Stepper, attach, container, published, spec, task, volume};
 
@@ -37,7 +38,7 @@ fn a_one_off_task_runs_beside_the_data_of_its_service_and_leaves_no_record() {
         w.start("db", db);
         let (before, volumes) = (w.ready("db"), w.state.volumes().count());
         let own = start(&mut w, "db", "run");
-        assert_eq!(Some(&own.node_id), before.iter().find(|it| it.slot == 1).map(|it| &it.node_id), "{source}");
+        assert_eq!(Some(&own.node_id), before.iter().find(|task| task.slot == 1).map(|task| &task.node_id), "{source}");
         assert_eq!(w.state.spec_of(&own).unwrap().container().mounts[0].source, source);
         assert_eq!((w.ready("db"), w.state.volumes().count()), (before, volumes), "{source}");
     }
@@ -53,10 +54,10 @@ fn a_one_off_task_gets_no_traffic_and_is_no_part_of_an_update() {
     w.start("web", web);
     let own = start(&mut w, "web", "run");
     assert_eq!(own.networks.len(), 1, "it is not on the ingress network");
-    let items: Vec<_> = network_items(&w.state, NetworkId::new("net-id")).into_iter().flat_map(|it| it.kind).collect();
-    assert_eq!(items.iter().filter(|it| matches!(it, assignment::Kind::Service(_))).count(), 1);
+    let items: Vec<_> = network_items(&w.state, NetworkId::new("net-id")).into_iter().flat_map(|assignment| assignment.kind).collect();
+    assert_eq!(items.iter().filter(|kind| matches!(kind, assignment::Kind::Service(_))).count(), 1);
     let endpoint = items.iter().find_map(|item| match item {
-        assignment::Kind::Endpoint(it) if it.task_id == own.id => Some(it),
+        assignment::Kind::Endpoint(endpoint) if endpoint.task_id == own.id => Some(endpoint),
         _ => None,
     });
     let ServiceEndpoint { service_id, name, hostname, ready, .. } = endpoint.unwrap();

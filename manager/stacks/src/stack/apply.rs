@@ -414,7 +414,7 @@ fn inherit(old: &ServiceSpec, spec: &mut ServiceSpec) {
     for mount in mounts.filter(|mount| mount.r#type() == MountType::Bind) {
         // Clients set it for a directory that is missing, and so for the first deployment only.
         let mut before = old.task().container().mounts.iter();
-        if let Some(before) = before.find(|it| it.source == mount.source && it.target == mount.target) {
+        if let Some(before) = before.find(|former| former.source == mount.source && former.target == mount.target) {
             mount.create_source |= before.create_source;
         }
     }
@@ -424,9 +424,9 @@ fn inherit(old: &ServiceSpec, spec: &mut ServiceSpec) {
 fn versions_mut(spec: &mut ServiceSpec) -> Vec<(StackObject, &mut String)> {
     let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else { return Vec::new() };
     let secrets = container.secrets.iter_mut();
-    let secrets = secrets.map(|it| (StackObject::new(Kind::Secret, &it.secret_name), &mut it.secret_id));
+    let secrets = secrets.map(|secret| (StackObject::new(Kind::Secret, &secret.secret_name), &mut secret.secret_id));
     let configs = container.configs.iter_mut();
-    secrets.chain(configs.map(|it| (StackObject::new(Kind::Config, &it.config_name), &mut it.config_id))).collect()
+    secrets.chain(configs.map(|config| (StackObject::new(Kind::Config, &config.config_name), &mut config.config_id))).collect()
 }
 
 /// Refuses another mode. Validation would too, with a hint that does not fit a stack.

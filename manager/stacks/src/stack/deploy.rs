@@ -253,7 +253,7 @@ fn wait_for_images(
 ) -> Result<Option<UnixTime>, Halt> {
     let (displaced, class) = (goal.displaced(state, wanted), Class::of(wanted.task().placement()));
     let tasks =
-        displaced.iter().filter(|it| !it.removing && !it.is_job()).flat_map(|it| state.tasks_of_service(it.id()));
+        displaced.iter().filter(|service| !service.removing && !service.is_job()).flat_map(|service| state.tasks_of_service(service.id()));
     let nodes = tasks.filter(|task| is_available(state, task)).filter_map(|task| state.node_of(task));
     let node_ids: BTreeSet<String> =
         nodes.filter(|node| class.check(node).is_ok()).map(|node| node.id.clone()).collect();
@@ -414,7 +414,7 @@ pub(super) fn end_monitoring(state: &State, stack: &Stack, now: UnixTime, ids: &
     let (newest, earlier) = next.deployments.split_first_mut()?;
     newest.monitored_until_ns = 0;
     if let Some((failure, first)) = failure {
-        for has_it_too in earlier.iter_mut().filter(|it| it.number >= first && it.is_good()) {
+        for has_it_too in earlier.iter_mut().filter(|deployment| deployment.number >= first && deployment.is_good()) {
             has_it_too.set_result(DeploymentResult::Failed);
             (has_it_too.failed_late, has_it_too.cause) = (true, history::shortened(&failure.cause));
             // The rollback of an automatic revision would undo this revision too, so its author has to have asked for

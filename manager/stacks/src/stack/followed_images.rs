@@ -36,8 +36,8 @@ pub(super) fn keep_digests(
     if names.is_empty() {
         return Ok(());
     }
-    let content_of = |revision: Option<&StackDeployment>| revision.map(|it| content::of(state, it)).unwrap_or_default();
-    let (newest, good) = (content_of(stack.newest()), content_of(stack.deployments.iter().find(|it| it.is_good())));
+    let content_of = |revision: Option<&StackDeployment>| revision.map(|deployment| content::of(state, deployment)).unwrap_or_default();
+    let (newest, good) = (content_of(stack.newest()), content_of(stack.deployments.iter().find(|deployment| deployment.is_good())));
     let mut present = StackRevision::default();
     content::capture(state, &mut present, &content::members(state, &stack.id), false);
     let [newest, good, present] = [&newest, &good, &present].map(containers);
@@ -69,7 +69,7 @@ pub(super) fn keep_digests(
 /// A content without the digests that automatic revisions change.
 pub(super) fn without_digests(state: &State, mut content: StackRevision) -> StackRevision {
     let names = followed_names(state, &content);
-    for service in content.services.iter_mut().filter(|it| image_name(it).is_some_and(|name| names.contains(&name))) {
+    for service in content.services.iter_mut().filter(|service| image_name(service).is_some_and(|name| names.contains(&name))) {
         let task = service.spec.get_or_insert_default().task.get_or_insert_default();
         image::set_digest(task.container.get_or_insert_default(), "");
     }
@@ -78,8 +78,8 @@ pub(super) fn without_digests(state: &State, mut content: StackRevision) -> Stac
 
 /// The image names that a content follows. Builds of the swarm are not followed.
 fn followed_names(state: &State, content: &StackRevision) -> BTreeSet<String> {
-    let names = content.services.iter().filter(|it| has_label(it)).filter_map(image_name);
-    names.filter(|name| !state.image_name(ImageNameId::new(name)).is_some_and(|it| it.is_built())).collect()
+    let names = content.services.iter().filter(|service| has_label(service)).filter_map(image_name);
+    names.filter(|name| !state.image_name(ImageNameId::new(name)).is_some_and(|known| known.is_built())).collect()
 }
 
 /// Whether a service has no delay of its own, and gets a new digest with the first one that follows this name.

@@ -37,8 +37,8 @@ pub(super) fn is_automatic_revision(deployment: &StackDeployment) -> bool {
 
 /// The last revision that a user or a commit has asked for, if it has failed. Automatic revisions and the rollbacks of
 /// the managers correct nothing in its files.
-pub(crate) fn failed_request(stack: &Stack) -> Option<&StackDeployment> {
-    let last = stack.deployments.iter().find(|it| it.author != MANAGERS)?;
+pub fn failed_request(stack: &Stack) -> Option<&StackDeployment> {
+    let last = stack.deployments.iter().find(|deployment| deployment.author != MANAGERS)?;
     matches!(last.result(), DeploymentResult::Failed | DeploymentResult::RolledBack).then_some(last)
 }
 
@@ -46,8 +46,8 @@ pub(crate) fn failed_request(stack: &Stack) -> Option<&StackDeployment> {
 /// deployed. Rollbacks lack them.
 pub(super) fn automatic_revision_settings(stack: &Stack) -> (bool, i64) {
     let origin = stack.newest().map(|newest| newest.origin);
-    let deployed = stack.deployments.iter().find(|it| it.is_good() && it.restores == 0 && Some(it.origin) == origin);
-    deployed.map(|it| (it.keeps_failure, it.timeout_ns)).unwrap_or_default()
+    let deployed = stack.deployments.iter().find(|deployment| deployment.is_good() && deployment.restores == 0 && Some(deployment.origin) == origin);
+    deployed.map(|deployment| (deployment.keeps_failure, deployment.timeout_ns)).unwrap_or_default()
 }
 
 /// Makes a deployment the newest one of a stack. `content`: the objects that it applies. `skipped`: the others of its
@@ -62,7 +62,7 @@ pub(super) fn start(
     // What an unsuccessful deployment has changed is not verified yet.
     let earlier =
         if stack.newest().is_some_and(StackDeployment::is_good) { &[] } else { stack.work().steps.as_slice() };
-    let is_unverified = |name: &str| earlier.iter().any(|it| it.name == name && it.is_changed && it.applied_ns != 0);
+    let is_unverified = |name: &str| earlier.iter().any(|step| step.name == name && step.is_changed && step.applied_ns != 0);
     let steps = content.services.iter().map(|service| {
         let (name, existing) = (service.name(), content::service(state, service.name()).unwrap_or_default());
         StackStep {
@@ -114,8 +114,8 @@ fn updated_versions(state: &State, stack: &Stack) -> Vec<String> {
     let updated = |file: &StackFile| {
         let object = content::file_object(file);
         let current = FileVersion::current(state, file.kind(), &object.name);
-        let current = current.filter(|it| it.annotations.stack() == Some(&*stack.id) && !unverified.contains(&it.id));
-        let version = current.or_else(|| recorded.iter().find(|it| it.object() == object).cloned())?;
+        let current = current.filter(|spec| spec.annotations.stack() == Some(&*stack.id) && !unverified.contains(&spec.id));
+        let version = current.or_else(|| recorded.iter().find(|version| version.object() == object).cloned())?;
         (version.id != file.version_id).then_some(version.id)
     };
     content::of(state, good).files.iter().filter_map(updated).collect()
@@ -125,7 +125,7 @@ fn updated_versions(state: &State, stack: &Stack) -> Vec<String> {
 fn forget_one(stack: &mut Stack) {
     let way_back = std::iter::successors(good_before(stack, u64::MAX), |good| good_before(stack, good.origin));
     let way_back = way_back.take(KEPT_GOOD).flat_map(|good| [good, requested(stack, good)]);
-    let needed: Vec<u64> = way_back.chain(failed_request(stack)).map(|it| it.number).collect();
+    let needed: Vec<u64> = way_back.chain(failed_request(stack)).map(|deployment| deployment.number).collect();
     let oldest = stack.deployments.iter().rposition(|kept| !needed.contains(&kept.number));
     // A rollback and the revision that it undoes stay.
     stack.deployments.remove(oldest.filter(|at| *at > 1).unwrap_or(MAX_REVISIONS));
@@ -246,7 +246,7 @@ pub(super) fn roll_back(
 
 /// Gives a rollback the note and the commit of its target, so that the newest revision says what runs.
 fn inherit_provenance(rollback: &mut StackDeployment, target: &StackDeployment) {
-    let commit = target.provenance.as_ref().map(|it| it.commit.clone()).unwrap_or_default();
+    let commit = target.provenance.as_ref().map(|provenance| provenance.commit.clone()).unwrap_or_default();
     rollback.provenance = Some(StackProvenance { commit, rollback_note: std::mem::take(&mut rollback.note) });
     if rollback.note.is_empty() {
         rollback.note.clone_from(&target.note);

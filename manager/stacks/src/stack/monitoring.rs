@@ -17,7 +17,7 @@ use skep_domain::services;
 use super::verdict::{DeploymentFailure, with_error};
 
 /// How long a revision is monitored.
-pub(crate) const MONITORING_PERIOD: Duration = Duration::from_mins(5);
+pub const MONITORING_PERIOD: Duration = Duration::from_mins(5);
 /// How often a monitored revision is checked while the state does not change, because failures only count from a
 /// certain age.
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
@@ -40,10 +40,10 @@ pub(super) fn failure(state: &State, stack: &Stack, now: UnixTime) -> Option<(De
     let is_unexplained = |(failure, at): &Incident, revision: &StackDeployment| {
         let networks = || monitored.iter().flat_map(|(service, _)| &service.spec().task().networks);
         let is_near = |other: &Service| {
-            let shares_network = |target| other.spec().task().networks.iter().any(|it| it.target == target);
+            let shares_network = |target| other.spec().task().networks.iter().any(|attachment| attachment.target == target);
             services::stack_of(other) == Some(&stack.id) || networks().any(|own| shares_network(own.target.as_str()))
         };
-        let explains = |other: &Service| match monitored.iter().find(|(it, _)| it.id == other.id) {
+        let explains = |other: &Service| match monitored.iter().find(|(service, _)| service.id == other.id) {
             // It has not stopped for its update. Two services with the same bad image must not excuse each other.
             Some((_, by)) if !has_data(other) => {
                 failure.task.is_none() && had_outage(state, other, UnixTime::from_ns(by.ended_ns), *at)
@@ -60,7 +60,7 @@ pub(super) fn failure(state: &State, stack: &Stack, now: UnixTime) -> Option<(De
     of_tasks.or_else(|| {
         let revision = monitored.iter().map(|(_, revision)| *revision).max_by_key(|revision| revision.number)?;
         // Any service of the stack counts, because an unchanged web server may pass its requests to a changed one.
-        let own = state.routed_services().filter(|it| !it.removing && services::stack_of(it) == Some(&stack.id));
+        let own = state.routed_services().filter(|service| !service.removing && services::stack_of(service) == Some(&stack.id));
         let mut incidents = own.filter_map(|service| failing_requests(state, service, revision.started_at(), now));
         incidents.find(|incident| is_unexplained(incident, revision)).map(|(failure, _)| (failure, revision.number))
     })
@@ -69,9 +69,9 @@ pub(super) fn failure(state: &State, stack: &Stack, now: UnixTime) -> Option<(De
 /// The services that a deployment has changed less than five minutes ago, each with that deployment.
 fn monitored_services<'a>(state: &State, stack: &'a Stack, now: UnixTime) -> Vec<(Arc<Service>, &'a StackDeployment)> {
     let monitored = |step: &StackStep| {
-        let service = state.service(ServiceId::new(&step.service_id)).filter(|it| !it.removing && !it.is_job())?;
+        let service = state.service(ServiceId::new(&step.service_id)).filter(|service| !service.removing && !service.is_job())?;
         let is_recent =
-            |it: &&StackDeployment| it.is_good() && it.undoes == 0 && now < UnixTime::from_ns(it.ended_ns) + MONITORING_PERIOD;
+            |deployment: &&StackDeployment| deployment.is_good() && deployment.undoes == 0 && now < UnixTime::from_ns(deployment.ended_ns) + MONITORING_PERIOD;
         let revision =
             if step.is_changed { stack.newest() } else { stack.deployment(service.stack_revision).filter(is_recent) }?;
         // Otherwise a user has given it other tasks since.
@@ -98,7 +98,7 @@ fn of_task(state: &State, service: &Service, task: &Task, error: &str) -> Deploy
 fn crashes(state: &State, service: &Service, since: UnixTime, now: UnixTime) -> impl Iterator<Item = Incident> {
     let tasks = state.failed_tasks(service.id()).filter(move |task| {
         let container = task.status().container.as_ref();
-        let is_killed = container.is_some_and(|it| KILLED.contains(&it.exit_code) && !it.oom_killed);
+        let is_killed = container.is_some_and(|status| KILLED.contains(&status.exit_code) && !status.oom_killed);
         let is_own_fault = task.verified && task.deregistered_version == 0 && (!is_killed || task.was_unhealthy);
         is_own_fault
             && is_new(service, task, since)
@@ -116,15 +116,15 @@ pub(super) fn memory_kill(state: &State, service: &Service, since: UnixTime) -> 
 
 /// Finds that most requests of a service fail, and did not before `since`.
 fn failing_requests(state: &State, service: &Service, since: UnixTime, now: UnixTime) -> Option<Incident> {
-    let reports = failed_requests(state).filter(|it| it.fault.service_id == service.id && it.fault.task_id.is_empty());
+    let reports = failed_requests(state).filter(|report| report.fault.service_id == service.id && report.fault.task_id.is_empty());
     // Old tasks answer all clients during the canary phase, unless they had to stop first. And reports take a moment.
     let exposed = if has_data(service) { since } else { since + DELAY };
     let (new, old): (Vec<_>, Vec<_>) =
-        reports.filter(|it| now.since(it.since) >= 2 * DELAY).partition(|it| it.began() > exposed);
+        reports.filter(|report| now.since(report.since) >= 2 * DELAY).partition(|report| report.began() > exposed);
     let runs_task =
-        |node: &NodeId| state.tasks_of_service(service.id()).any(|it| it.is_ready() && it.node_id() == Some(node));
+        |node: &NodeId| state.tasks_of_service(service.id()).any(|task| task.is_ready() && task.node_id() == Some(node));
     let is_new = are_credible(state, &new, runs_task) && !are_credible(state, &old, runs_task);
-    let first = new.iter().min_by_key(|it| it.since).filter(|_| is_new)?;
+    let first = new.iter().min_by_key(|report| report.since).filter(|_| is_new)?;
     let cause = format!("{} to service {} {}", first.requests(), service.name(), first.outcome());
     let failure = DeploymentFailure { cause, service: service.name().to_owned(), task: None };
     Some((failure, first.since.max(now - REPORT_LIFETIME)))

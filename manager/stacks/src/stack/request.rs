@@ -110,7 +110,7 @@ fn source_action(
     if request.attempt != 0 {
         return changes.then(|| source::accept(state, name, request.attempt, answer.revision)).transpose();
     }
-    let Some(followed) = source::view(state, name).filter(|it| !it.is_paused) else { return Ok(None) };
+    let Some(followed) = source::view(state, name).filter(|source| !source.is_paused) else { return Ok(None) };
     let (url, is_rollback, attempt) = (&followed.settings().url, request.document.is_none(), followed.attempt());
     // An administrator deploys what the Git sync service could not.
     let is_that_commit = attempt.refusals > 0 && request.commit.split('-').next() == Some(&attempt.commit);
@@ -164,7 +164,7 @@ fn target(state: &State, stack: &Stack, requested: u64) -> Result<u64, Error> {
         let message = format!("stack {name} has no revisions: it was not deployed with \"skep stack deploy\"");
         return Err(Error::refused(message, "\"skep service rollback\" rolls back a single service"));
     }
-    let found = if requested == 0 { history::rollback_target(stack).map(|it| it.number) } else { Some(requested) };
+    let found = if requested == 0 { history::rollback_target(stack).map(|target| target.number) } else { Some(requested) };
     found.ok_or_else(|| {
         let hint = format!("\"skep stack history {name}\" lists the revisions for \"skep stack rollback --to\"");
         Error::refused(format!("stack {name} has no earlier successful revision to roll back to"), hint)
@@ -277,7 +277,7 @@ fn check_places(
     given: &StackRevision,
     preview: &mut Preview,
 ) -> Result<bool, Error> {
-    let services: Vec<_> = given.services.iter().filter_map(|it| content::service(&preview.after, it.name())).collect();
+    let services: Vec<_> = given.services.iter().filter_map(|service| content::service(&preview.after, service.name())).collect();
     let specs: Vec<&ServiceSpec> = services.iter().map(|service| service.spec()).collect();
     specs.iter().try_for_each(|spec| feasibility::check_constraints(state, spec))?;
     match feasibility::check(state, &specs, preview, &request.surveys) {
@@ -334,7 +334,7 @@ fn repetition(
 ) -> Option<DeployDecision> {
     // After a rollback by the managers, a revision records that the user has accepted its result.
     let newest =
-        stack.newest().filter(|it| it.undoes == 0 && content::is_same(content::defined(state, it), content))?;
+        stack.newest().filter(|deployment| deployment.undoes == 0 && content::is_same(content::defined(state, deployment), content))?;
     let (work, settings) = (stack.work(), (requested.keeps_failure, requested.timeout_ns));
     // Automatic revisions take their settings from a revision, so other ones have to be stored.
     let has_new_settings =

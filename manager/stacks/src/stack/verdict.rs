@@ -268,10 +268,10 @@ impl Judge<'_> {
     /// The time without progress that the specification itself asks for.
     fn configured_waits(&self) -> Duration {
         let policies =
-            [&self.service.spec().update, &self.service.spec().rollback].map(|it| defaults::update(it.as_ref()));
+            [&self.service.spec().update, &self.service.spec().rollback].map(|config| defaults::update(config.as_ref()));
         let [update, rollback] = policies.map(|policy| policy.delay() + policy.monitor());
         let health = self.service.spec().task().container().healthcheck.as_ref();
-        let health = health.map_or(Duration::ZERO, |it| duration(it.start_period_ns) + duration(it.interval_ns));
+        let health = health.map_or(Duration::ZERO, |check| duration(check.start_period_ns) + duration(check.interval_ns));
         update.max(rollback) + health + defaults::stop_grace(self.service)
     }
 

@@ -19,7 +19,7 @@ use crate::stack::{Error, Prepared, create_automatic_revision, defined_services}
 /// The stacks with a service for which the digest that a poll has just found has waited for long enough. The empty name
 /// stands for the services without a stack.
 pub fn due(state: &State, query: &TagQuery, digest: &str, now: UnixTime) -> BTreeSet<String> {
-    due_services(state, query, digest, now).iter().map(|it| it.stack().to_owned()).collect()
+    due_services(state, query, digest, now).iter().map(|following| following.stack().to_owned()).collect()
 }
 
 /// The commands that deploy the digest in a stack that is [`due`], or that store why they can't. There is none for a
@@ -35,10 +35,10 @@ pub fn deploy(
     now: UnixTime,
     ids: &mut dyn FnMut() -> String,
 ) -> Vec<Prepared> {
-    let due = due_services(state, query, digest, now).into_iter().filter(|it| it.stack() == stack);
+    let due = due_services(state, query, digest, now).into_iter().filter(|following| following.stack() == stack);
     let stored = state.stack(StackId::new(stack)).unwrap_or_default();
     let defined = defined_services(state, &stored);
-    let (members, others): (Vec<_>, Vec<_>) = due.partition(|it| defined.contains(it.service.name()));
+    let (members, others): (Vec<_>, Vec<_>) = due.partition(|following| defined.contains(following.service.name()));
     let mut commands = Vec::new();
     if members.first().is_some_and(|first| following::is_settled(state, first.service)) {
         let revision = revise(state, &stored, &members, query, digest, now, ids);
@@ -55,8 +55,8 @@ pub fn deploy(
 }
 
 fn due_services<'a>(state: &'a State, query: &TagQuery, digest: &str, now: UnixTime) -> Vec<FollowingService<'a>> {
-    let due = following::all(state).filter(|it| matches!(it.status, TagStatus::Waiting(due) if due <= now));
-    due.filter(|it| it.tag.digest == digest && it.query() == *query).collect()
+    let due = following::all(state).filter(|following| matches!(following.status, TagStatus::Waiting(due) if due <= now));
+    due.filter(|following| following.tag.digest == digest && following.query() == *query).collect()
 }
 
 /// A command within the limits of the query, or else one that stores the refusal in the services.
@@ -72,8 +72,8 @@ fn admitted(
     });
     admitted.unwrap_or_else(|error| {
         let refusal = stored_text(&error.to_string());
-        let changed = group.iter().filter(|it| it.tag.refusal != refusal);
-        let changed = changed.map(|it| it.with_tag(FollowedTag { refusal: refusal.clone(), ..it.tag.clone() }));
+        let changed = group.iter().filter(|following| following.tag.refusal != refusal);
+        let changed = changed.map(|following| following.with_tag(FollowedTag { refusal: refusal.clone(), ..following.tag.clone() }));
         Prepared { commit: changed.map(Action::put).collect(), ..Prepared::default() }
     })
 }
@@ -87,12 +87,12 @@ fn revise(
     now: UnixTime,
     ids: &mut dyn FnMut() -> String,
 ) -> Result<Prepared, Error> {
-    let names: BTreeSet<&str> = group.iter().map(|it| it.service.name()).collect();
+    let names: BTreeSet<&str> = group.iter().map(|following| following.service.name()).collect();
     let new = (query.image.as_str(), digest);
     let (mut prepared, has_digest) = create_automatic_revision(state, stack, &names, new, query.rights(), now, ids)?;
     if has_digest {
         let number = prepared.answer.revision;
-        prepared.commit.extend(group.iter().map(|it| Action::put(with_attempt(it, number))));
+        prepared.commit.extend(group.iter().map(|following| Action::put(with_attempt(following, number))));
     }
     Ok(prepared)
 }

@@ -17,7 +17,7 @@ use crate::stack::{StackState, missing_services, state_of};
 
 /// What the digest of a tag means for a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TagStatus {
+pub enum TagStatus {
     /// The name means a build of the swarm. An image with that name in a registry may be a stranger's.
     Built,
     /// The service has the digest, or no poll has succeeded yet.
@@ -29,21 +29,24 @@ pub(crate) enum TagStatus {
 }
 
 /// A service that follows its tag.
-pub(crate) struct FollowingService<'a> {
-    pub(crate) service: &'a Arc<Service>,
-    pub(crate) delay: Duration,
+pub struct FollowingService<'a> {
+    /// The service with the label.
+    pub service: &'a Arc<Service>,
+    /// How long a new digest waits before it is deployed.
+    pub delay: Duration,
     /// What is known about its present tag.
-    pub(crate) tag: FollowedTag,
-    pub(crate) status: TagStatus,
+    pub tag: FollowedTag,
+    /// What the last poll means for the service.
+    pub status: TagStatus,
 }
 
 /// All services that follow their tags.
-pub(crate) fn all(state: &State) -> impl Iterator<Item = FollowingService<'_>> {
-    let mut all: Vec<_> = state.following_services().filter_map(|it| FollowingService::of(state, it)).collect();
+pub fn all(state: &State) -> impl Iterator<Item = FollowingService<'_>> {
+    let mut all: Vec<_> = state.following_services().filter_map(|service| FollowingService::of(state, service)).collect();
     // A service with a longer delay would otherwise run the stack's jobs with that digest again.
-    let key = |it: &FollowingService<'_>| (it.stack().to_owned(), it.tag.image.clone(), it.tag.digest.clone());
+    let key = |following: &FollowingService<'_>| (following.stack().to_owned(), following.tag.image.clone(), following.tag.digest.clone());
     let used: BTreeSet<_> =
-        all.iter().filter(|it| it.status == TagStatus::Used && !it.stack().is_empty()).map(key).collect();
+        all.iter().filter(|following| following.status == TagStatus::Used && !following.stack().is_empty()).map(key).collect();
     for following in &mut all {
         if matches!(following.status, TagStatus::Waiting(_)) && used.contains(&key(following)) {
             following.status = TagStatus::Used;
@@ -101,14 +104,14 @@ pub(super) fn stack_of(state: &State, service: &Service) -> Option<Arc<Stack>> {
 }
 
 /// Whether no update or deployment of a service or its stack is in progress, or was left half done.
-pub(crate) fn is_settled(state: &State, service: &Service) -> bool {
+pub fn is_settled(state: &State, service: &Service) -> bool {
     let is_done = |service: &Service| {
         // A rollout begins in the round after its update.
         let is_pending = || !rollout::has_begun(service) && tasks_to_replace(state, service, service.spec()) > 0;
         Rollout::of(service) == Rollout::Done && !service.is_yielding() && !is_pending()
     };
     let Some(stack) = stack_of(state, service) else { return is_done(service) };
-    let mut members = state.services().filter(|it| !it.removing && it.spec().annotations().stack() == Some(&*stack.id));
+    let mut members = state.services().filter(|service| !service.removing && service.spec().annotations().stack() == Some(&*stack.id));
     matches!(state_of(&stack), StackState::Deployed | StackState::RolledBack { .. })
         && stack.newest().is_some_and(|newest| missing_services(state, newest).is_empty())
         && members.all(|member| is_done(member))

@@ -14,8 +14,7 @@ use super::following::{FollowingService, TagStatus, self};
 /// The time between two polls is the delay of the service, within these limits.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_mins(5);
-/// The time between two polls if the delay is zero, or a digest is due. The services of tokens get no shorter one, and
-/// no pause of a registry is shorter.
+/// The time between two polls if the delay is zero, or a digest is due. No pause of a registry is shorter.
 const SHORT_INTERVAL: Duration = Duration::from_mins(1);
 /// The longest pause that a registry can ask for. A wrong header must not end the looks for good.
 const MAX_PAUSE: Duration = Duration::from_hours(24);
@@ -41,7 +40,7 @@ impl TagPolls {
     /// registries would otherwise delay the others.
     pub fn begin(&mut self, state: &State, now: UnixTime) -> (Vec<TagQuery>, Option<UnixTime>) {
         let (mut times, mut pauses) = (BTreeMap::<TagQuery, UnixTime>::new(), BTreeMap::<_, UnixTime>::new());
-        for following in following::all(state).filter(|it| it.status != TagStatus::Built) {
+        for following in following::all(state).filter(|following| following.status != TagStatus::Built) {
             let query = following.query();
             // The clock may have been set back.
             let last = self.ended.get(&query).filter(|last| **last <= now);
@@ -60,7 +59,7 @@ impl TagPolls {
             let is_busy = self.running.len() >= MAX_RUNNING
                 || self.running.contains(&query)
                 || self.asking.iter().any(|other| registry(&other.image) == registry(&query.image))
-                || query.token_stack.is_some() && self.running.iter().any(|it| it.token_stack == query.token_stack);
+                || query.token_stack.is_some() && self.running.iter().any(|running| running.token_stack == query.token_stack);
             if at > now {
                 next = Some(next.map_or(at, |next| next.min(at)));
             } else if !is_busy {
@@ -86,8 +85,8 @@ impl TagPolls {
 }
 
 fn next_poll(following: &FollowingService<'_>, last: UnixTime) -> UnixTime {
-    let FollowingService { service, delay, tag, status } = following;
-    let least = if delay.is_zero() || service.of_token { SHORT_INTERVAL } else { MIN_INTERVAL };
+    let FollowingService { delay, tag, status, .. } = following;
+    let least = if delay.is_zero() { SHORT_INTERVAL } else { MIN_INTERVAL };
     let regular = last + (*delay).clamp(least, MAX_INTERVAL);
     match *status {
         TagStatus::Waiting(due) if tag.error.is_empty() && tag.refusal.is_empty() => {
@@ -102,7 +101,7 @@ pub fn record(state: &State, query: &TagQuery, answer: &Result<String, PollFailu
     // Each service that a pause stops has to say so in its condition.
     let is_pause = answer.as_ref().is_err_and(|failure| failure.pause.is_some());
     let concerns = |own: TagQuery| own == *query || is_pause && own.account() == query.account();
-    let changed = following::all(state).filter(|it| concerns(it.query())).filter_map(|following| {
+    let changed = following::all(state).filter(|following| concerns(following.query())).filter_map(|following| {
         let tag = match answer {
             Ok(digest) => with_digest(state, &following, digest, now),
             Err(failure) => with_failure(following.tag.clone(), failure, now),

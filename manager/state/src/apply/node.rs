@@ -5,13 +5,13 @@ use std::sync::Arc;
 use skep_proto::v1::{Availability, NodeChange, ObjectKind, Refusal};
 
 use super::put::change;
-use super::{CommandStamp, not_found};
+use super::{CommandContext, not_found};
 use crate::change::{Change, Value};
 use crate::index::node_addresses;
 use crate::tables::{Owner, State};
 
 impl State {
-    pub(super) fn change_node(&mut self, now: CommandStamp, wanted: &NodeChange) -> Result<Option<Change>, Refusal> {
+    pub(super) fn change_node(&mut self, now: CommandContext, wanted: &NodeChange) -> Result<Option<Change>, Refusal> {
         let old = self.node(wanted.id()).ok_or_else(|| not_found(ObjectKind::Node, &wanted.id))?;
         let mut new = old.as_ref().clone();
         if let Some(status) = &wanted.status {

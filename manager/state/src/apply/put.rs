@@ -12,7 +12,7 @@ use skep_proto::v1::{
     TaskSpec, object,
 };
 
-use super::{CommandStamp, in_use, invalid, not_found, refuse};
+use super::{CommandContext, in_use, invalid, not_found, refuse};
 use crate::change::{Change, Value};
 use crate::index::{ingress_ports, node_addresses, service_addresses, task_addresses};
 use crate::records::Tabled;
@@ -31,7 +31,7 @@ fn is_manager(node: &Node) -> bool {
 const MAX_FORMER_PLACEMENTS: usize = 4;
 
 impl State {
-    pub(super) fn put(&mut self, now: CommandStamp, object: &Object) -> Result<Change, Refusal> {
+    pub(super) fn put(&mut self, now: CommandContext, object: &Object) -> Result<Change, Refusal> {
         match &object.kind {
             Some(object::Kind::Cluster(cluster)) => self.put_cluster(now, cluster),
             Some(object::Kind::Node(node)) => self.put_node(now, node),
@@ -61,7 +61,7 @@ impl State {
         }
     }
 
-    fn put_cluster(&mut self, now: CommandStamp, cluster: &Cluster) -> Result<Change, Refusal> {
+    fn put_cluster(&mut self, now: CommandContext, cluster: &Cluster) -> Result<Change, Refusal> {
         let old = self.cluster.clone();
         if let Some(old) = &old
             && old.id != cluster.id
@@ -76,7 +76,7 @@ impl State {
         Ok(change(ObjectKind::Cluster, &cluster.id, old.map(Value::Cluster), Value::Cluster(new)))
     }
 
-    fn put_node(&mut self, now: CommandStamp, node: &Node) -> Result<Change, Refusal> {
+    fn put_node(&mut self, now: CommandContext, node: &Node) -> Result<Change, Refusal> {
         let old = self.node(node.id());
         let meta = check(now, ObjectKind::Node, &node.id, node.meta(), old.as_deref().map(Node::meta))?;
         if self.removed.contains(node.id()) {
@@ -98,7 +98,7 @@ impl State {
         Ok(change(ObjectKind::Node, &node.id, old.map(Value::Node), Value::Node(new)))
     }
 
-    fn put_service(&mut self, now: CommandStamp, service: &Service) -> Result<Change, Refusal> {
+    fn put_service(&mut self, now: CommandContext, service: &Service) -> Result<Change, Refusal> {
         const KIND: ObjectKind = ObjectKind::Service;
         let old = self.service(service.id());
         let meta = check(now, KIND, &service.id, service.meta(), old.as_deref().map(Service::meta))?;
@@ -126,8 +126,8 @@ impl State {
         let same_task = old.as_ref().filter(|old| old.spec().task() == task);
         (new.spec_version, new.spec_ns) =
             same_task.map_or((now.index, now.at.as_ns()), |o| (o.spec_version, o.spec_ns));
-        let former = old.as_ref().map(|old| old.spec().task().placement()).filter(|it| *it != task.placement());
-        if let Some(former) = former.filter(|_| self.has_successors() && !new.is_job() && !new.is_global()) {
+        let former = old.as_ref().map(|old| old.spec().task().placement()).filter(|placement| *placement != task.placement());
+        if let Some(former) = former.filter(|_| !new.is_job() && !new.is_global()) {
             new.former_placements.truncate(MAX_FORMER_PLACEMENTS - 1);
             new.former_placements.push(former.clone());
         }
@@ -169,7 +169,7 @@ impl State {
             |other: &&Arc<Service>| !other.removing && (stack.is_none() || other.spec().annotations().stack() != stack);
         for other in self.routed_services().filter(is_rival) {
             let settings = self.settings(other);
-            if let Some(address) = settings.http.iter().flat_map(|http| http.addresses()).find(|it| wanted.contains(it))
+            if let Some(address) = settings.http.iter().flat_map(|http| http.addresses()).find(|address| wanted.contains(address))
             {
                 let text = format!("{address} already leads to service {}", other.name());
                 return Err(in_use(ObjectKind::Service, &service.id, Hinted::new(text, "choose another name or path")));
@@ -219,7 +219,7 @@ impl State {
         Ok(())
     }
 
-    fn put_task(&mut self, now: CommandStamp, task: &Task) -> Result<Change, Refusal> {
+    fn put_task(&mut self, now: CommandContext, task: &Task) -> Result<Change, Refusal> {
         const KIND: ObjectKind = ObjectKind::Task;
         let old = self.task(task.id());
         let meta = check(now, KIND, &task.id, task.meta(), old.as_deref().map(Task::meta))?;
@@ -266,7 +266,7 @@ impl State {
         Ok(())
     }
 
-    fn put_network(&mut self, now: CommandStamp, network: &Network) -> Result<Change, Refusal> {
+    fn put_network(&mut self, now: CommandContext, network: &Network) -> Result<Change, Refusal> {
         const KIND: ObjectKind = ObjectKind::Network;
         let old = self.network(network.id());
         let meta = check(now, KIND, &network.id, network.meta(), old.as_deref().map(Network::meta))?;
@@ -293,7 +293,7 @@ impl State {
         Ok(change(KIND, &network.id, old.map(Value::Network), Value::Network(new)))
     }
 
-    fn put_secret(&mut self, now: CommandStamp, secret: &Secret) -> Result<Change, Refusal> {
+    fn put_secret(&mut self, now: CommandContext, secret: &Secret) -> Result<Change, Refusal> {
         let old = self.secret(secret.id());
         let meta = check(now, ObjectKind::Secret, &secret.id, secret.meta(), old.as_deref().map(Secret::meta))?;
         check_name(ObjectKind::Secret, &self.index.secret_names, secret.name(), secret.id())?;
@@ -302,7 +302,7 @@ impl State {
         Ok(change(ObjectKind::Secret, &secret.id, old.map(Value::Secret), Value::Secret(new)))
     }
 
-    fn put_record<T: Tabled>(&mut self, now: CommandStamp, record: &T, given: &Meta) -> Result<Change, Refusal> {
+    fn put_record<T: Tabled>(&mut self, now: CommandContext, record: &T, given: &Meta) -> Result<Change, Refusal> {
         let id = record.key().as_str();
         let meta = check(now, T::KIND, id, given, self.record_meta(T::KIND, id).as_ref())?;
         let new = Arc::new(record.clone().with_meta(meta));
@@ -310,7 +310,7 @@ impl State {
         Ok(change(T::KIND, id, old.map(T::value), T::value(new)))
     }
 
-    fn put_config(&mut self, now: CommandStamp, config: &Config) -> Result<Change, Refusal> {
+    fn put_config(&mut self, now: CommandContext, config: &Config) -> Result<Change, Refusal> {
         let old = self.config(config.id());
         let meta = check(now, ObjectKind::Config, &config.id, config.meta(), old.as_deref().map(Config::meta))?;
         check_name(ObjectKind::Config, &self.index.config_names, config.name(), config.id())?;
@@ -323,7 +323,7 @@ impl State {
 /// Checks the version of an object: 0 creates it, any other value has to be its current version. Returns the new
 /// metadata.
 fn check(
-    now: CommandStamp,
+    now: CommandContext,
     kind: ObjectKind,
     id: &str,
     given: &Meta,
@@ -366,7 +366,7 @@ fn check_name<T>(kind: ObjectKind, names: &Names<T>, name: &str, id: &Id<T>) -> 
 }
 
 /// Sets the version for clients, unless the specification is unchanged.
-fn with_spec(now: CommandStamp, meta: Option<Meta>, same: bool) -> Option<Meta> {
+fn with_spec(now: CommandContext, meta: Option<Meta>, same: bool) -> Option<Meta> {
     if same { meta } else { meta.map(|m| Meta { spec_index: now.index, ..m }) }
 }
 

@@ -3,7 +3,7 @@
 use skep_proto::id::{Id, NetworkId, NodeId, ServiceId};
 use skep_proto::v1::{Meta, ObjectKind, ObjectRef, Refusal, RefusalReason, Task, TaskSpec, TaskState};
 
-use super::{CommandStamp, in_use, invalid, not_found, refuse};
+use super::{CommandContext, in_use, invalid, not_found, refuse};
 use crate::change::{Change, Value};
 use crate::tables::{Owner, State};
 
@@ -20,7 +20,7 @@ pub enum UsePeriod {
 }
 
 impl State {
-    pub(super) fn remove(&mut self, now: CommandStamp, reference: &ObjectRef) -> Result<Change, Refusal> {
+    pub(super) fn remove(&mut self, now: CommandContext, reference: &ObjectRef) -> Result<Change, Refusal> {
         let (kind, id) = (reference.kind(), reference.id.as_str());
         let found = match kind {
             ObjectKind::Cluster => return Err(invalid(kind, id, "the cluster itself can't be removed")),
@@ -130,9 +130,9 @@ impl State {
 
     /// Whether a task still needs the objects of its specification that have this period.
     pub fn is_in_use_period(&self, task: &Task, period: UsePeriod) -> bool {
-        let is_stopped = task.desired_state() > TaskState::Running && self.has_successors();
+        let is_stopped = task.desired_state() > TaskState::Running;
         let is_last =
-            task.observed() == TaskState::Running && self.service(task.service_id()).is_none_or(|it| it.removing);
+            task.observed() == TaskState::Running && self.service(task.service_id()).is_none_or(|service| service.removing);
         !task.observed().is_terminal() && (period == UsePeriod::WhileRunning || !(is_stopped || is_last))
     }
 

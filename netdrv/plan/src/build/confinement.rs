@@ -9,27 +9,21 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use skep_common::reach::{Destination, Reach, is_node_only};
-use skep_nftables::{Chain, ChainType, Family, Hook, Set, Type, Value, Verdict};
+use skep_nftables::{Chain, ChainType, Family, Hook, Set, Type, Value};
 
 use super::{Facts, INGRESS_SUBNET, NODE_PREFIX, NODE_PREFIX_LENGTH, Topology};
 use crate::desired::{Desired, NodePort, Nodes, Protocol, interfaces};
 use crate::namespace::NamespaceState;
-use crate::nft::rules::{confinement as rules, neighbours};
+use crate::nft::rules::confinement as rules;
 use crate::nft::{key, table_id};
 
 const NODE_RANGE: IpNet = IpNet::new_assert(IpAddr::V6(NODE_PREFIX), NODE_PREFIX_LENGTH);
 
 type Ports = BTreeSet<(Protocol, u16)>;
 
-/// The chains and the set of a stack have these names, and then that of the stack.
-const COUNT: &str = "count-";
-const HOPS: &str = "hops-";
-
-/// A sandbox of a token.
+/// A sandbox of a restricted stack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfinedSandbox {
-    /// The sandboxes of a stack share limits of connections and of next hops.
-    pub stack: String,
     /// The metadata services and the nodes' own ports that it may call.
     pub reach: Reach,
 }
@@ -39,8 +33,6 @@ pub struct ConfinedSandbox {
 pub(super) struct Confinement {
     /// By address on the gateway bridge or on a bridge network.
     containers: BTreeMap<Ipv4Addr, ConfinedSandbox>,
-    /// For each stack and address family.
-    max_connections: u32,
     nodes: Arc<Nodes>,
     /// The ports that all nodes publish to everybody.
     mesh: Ports,
@@ -52,7 +44,7 @@ impl Confinement {
     pub(super) fn of(topology: &Topology, desired: &Desired, facts: &Facts) -> Self {
         let mut containers = BTreeMap::new();
         for (id, sandbox) in &desired.confined {
-            let bridges = desired.attachments.get(id).into_iter().flat_map(|it| super::sandbox::bridges(topology, it));
+            let bridges = desired.attachments.get(id).into_iter().flat_map(|attachments| super::sandbox::bridges(topology, attachments));
             let addresses = bridges.map(|(_, at)| at.address).chain(facts.sandboxes.get(id).copied().flatten());
             containers.extend(addresses.map(|address| (address, sandbox.clone())));
         }
@@ -65,11 +57,8 @@ impl Confinement {
         let of_tasks =
             desired.nodes.own_ports.iter().map(|&(protocol, port)| NodePort { address: None, protocol, port });
         let own = public(desired, mesh_ports(desired).chain(unbound).chain(bound).chain(of_tasks));
-        // The kernel searches the counted connections for each new one: 0.2 ms at the upper limit.
-        let max_connections = (facts.max_tracked_connections / 8).clamp(512, 32_768);
         Self {
             containers,
-            max_connections,
             nodes: Arc::clone(&desired.nodes),
             mesh: public(desired, mesh_ports(desired)),
             own,
@@ -82,17 +71,6 @@ impl Confinement {
             let Some(table) = namespace.tables.get_mut(&table_id(family)) else { continue };
             let router = router_entry(topology, family).filter(|_| !self.nodes.routers.is_empty());
             let (sets, chains) = (self.sets(family).into_iter(), chains(family, router).into_iter());
-            let is_of_stack = |name: &str| name.starts_with(COUNT) || name.starts_with(HOPS);
-            table.sets.retain(|name, _| !is_of_stack(name));
-            let counters: Vec<_> = table.chains.tags().keys().filter(|name| is_of_stack(name)).cloned().collect();
-            counters.iter().for_each(|name| table.chains.remove(name));
-            for ConfinedSandbox { stack, .. } in self.containers.values() {
-                let rules = vec![rules::drop_above(self.max_connections)];
-                table.chains.insert(of_stack(COUNT, stack), Chain { base: None, rules });
-                let hops = of_stack(HOPS, stack);
-                table.chains.insert(hops.clone(), Chain { base: None, rules: neighbours::limit(family, &hops) });
-                table.sets.insert(hops, neighbours::next_hops(family));
-            }
             if self.containers.is_empty() {
                 sets.for_each(|(name, _)| drop(table.sets.remove(name)));
                 chains.for_each(|(name, _)| table.chains.remove(name));
@@ -103,9 +81,9 @@ impl Confinement {
         }
     }
 
-    fn sets(&self, family: Family) -> [(&'static str, Set); 11] {
+    fn sets(&self, family: Family) -> [(&'static str, Set); 9] {
         let (mut metadata, mut granted) = (Vec::new(), Vec::new());
-        for (&container, ConfinedSandbox { reach, .. }) in &self.containers {
+        for (&container, ConfinedSandbox { reach }) in &self.containers {
             for destination in reach {
                 match *destination {
                     Destination::Metadata => metadata.push(key::addr(container.into())),
@@ -115,7 +93,7 @@ impl Confinement {
         }
         let address = Type::address(family);
         let addresses = |all: &BTreeSet<IpAddr>| {
-            set(&[address], all.iter().copied().filter(|it| Family::of(*it) == family).map(key::addr))
+            set(&[address], all.iter().copied().filter(|ip| Family::of(*ip) == family).map(key::addr))
         };
         let ports = |all: &Ports| {
             set(&[Type::Proto, Type::Port], all.iter().map(|&(protocol, port)| key::proto_port(protocol, port)))
@@ -124,16 +102,8 @@ impl Confinement {
         let open = open.map(|&(at, protocol, port)| key::addr_proto_port(at, protocol, port));
         // The proxy for IPv6 clients, and tasks on the network `host`.
         let served = if family == Family::Ip6 { self.own.clone() } else { &self.own & &self.nodes.own_ports };
-        let to_stacks = |prefix: &str| {
-            let elements = self.containers.iter().map(|(&container, ConfinedSandbox { stack, .. })| {
-                (key::addr(container.into()), Value::Verdict(Verdict::Goto(of_stack(prefix, stack))))
-            });
-            Set { elements: elements.collect(), ..Set::verdicts(&[Type::Ipv4]) }
-        };
         [
-            (rules::COUNTERS, to_stacks(COUNT)),
-            (rules::HOP_LIMITS, to_stacks(HOPS)),
-            (rules::CONFINED, set(&[Type::Ipv4], self.containers.keys().map(|&it| key::addr(it.into())))),
+            (rules::CONFINED, set(&[Type::Ipv4], self.containers.keys().map(|&ip| key::addr(ip.into())))),
             (rules::GRANTED_METADATA, set(&[Type::Ipv4], metadata)),
             (rules::GRANTED_PORTS, set(&[Type::Ipv4, Type::Port], granted)),
             (rules::NODES, addresses(&self.nodes.addresses)),
@@ -150,7 +120,7 @@ impl Confinement {
 /// where the rules do not recognise the container.
 #[must_use]
 pub fn may_forward_dns(desired: &Desired, sandbox: &str, server: SocketAddr) -> bool {
-    let Some(ConfinedSandbox { reach, .. }) =
+    let Some(ConfinedSandbox { reach }) =
         desired.confined.get(sandbox).filter(|_| !desired.resolvers.contains(&server))
     else {
         return true;
@@ -160,7 +130,7 @@ pub fn may_forward_dns(desired: &Desired, sandbox: &str, server: SocketAddr) -> 
     let mut of_containers = bridges
         .flat_map(|bridge| interfaces(bridge.gateway, bridge.gateway.addr(), bridge.ipv6.as_ref()))
         .chain([desired.gateway.into(), NODE_RANGE]);
-    let is_closed = is_node_only(address) || address.is_multicast() || of_containers.any(|it| it.contains(&address));
+    let is_closed = is_node_only(address) || address.is_multicast() || of_containers.any(|subnet| subnet.contains(&address));
     let ports = Ports::from([Protocol::Tcp, Protocol::Udp].map(|protocol| (protocol, server.port())));
     !is_closed
         && (!desired.nodes.addresses.contains(&address)
@@ -180,8 +150,8 @@ fn router_entry(topology: &Topology, family: Family) -> Option<IpAddr> {
     topology
         .gateways()
         .chain(uplinks)
-        .map(|it| it.addr())
-        .find(|it| Family::of(*it) == family && is_confined_entry(*it))
+        .map(|prefix| prefix.addr())
+        .find(|ip| Family::of(*ip) == family && is_confined_entry(*ip))
 }
 
 fn mesh_ports(desired: &Desired) -> impl Iterator<Item = NodePort> {
@@ -198,16 +168,11 @@ fn public(desired: &Desired, ports: impl Iterator<Item = NodePort>) -> Ports {
     &open - &limited
 }
 
-/// The name of a stack's chain or set. `stack` may come from a label.
-fn of_stack(prefix: &str, stack: &str) -> String {
-    prefix.chars().chain(stack.chars().filter(char::is_ascii_graphic).take(100)).collect()
-}
-
 fn set(key: &[Type], keys: impl IntoIterator<Item = Vec<u8>>) -> Set {
     Set { elements: keys.into_iter().map(|key| (key, Value::None)).collect(), ..Set::keys(key) }
 }
 
-fn chains(family: Family, router: Option<IpAddr>) -> [(&'static str, Chain); 10] {
+fn chains(family: Family, router: Option<IpAddr>) -> [(&'static str, Chain); 8] {
     const INPUT: &str = "confined-input";
     const FORWARD: &str = "confined-forward";
     const ROUTER: &str = "confined-router";
@@ -216,11 +181,8 @@ fn chains(family: Family, router: Option<IpAddr>) -> [(&'static str, Chain); 10]
     let base = |kind, hook, priority, to| Chain::base(kind, hook, priority, vec![rules::from_confined(to)]);
     let plain = |rules| Chain { base: None, rules };
     [
-        ("confine-count", Chain::base(ChainType::Filter, Hook::Prerouting, -150, vec![rules::count_new()])),
         ("confine-input", base(ChainType::Filter, Hook::Input, -1, INPUT)),
         ("confine-forward", base(ChainType::Filter, Hook::Forward, -1, FORWARD)),
-        // After the chains that drop.
-        ("confine-hops", Chain::base(ChainType::Filter, Hook::Forward, 1, rules::count_next_hops())),
         // After the chain of published ports.
         ("confine-router", base(ChainType::Nat, Hook::Prerouting, -99, ROUTER)),
         (INPUT, plain(rules::input(family, router))),

@@ -182,7 +182,7 @@ impl Config {
     /// Whether this is Skep's link to a single sandbox.
     #[must_use]
     pub fn is_sandbox_link(&self, link: &str) -> bool {
-        self.owns(link) && [self.gateway_link_prefix(), self.bridge_port_prefix()].iter().any(|it| link.starts_with(it))
+        self.owns(link) && [self.gateway_link_prefix(), self.bridge_port_prefix()].iter().any(|prefix| link.starts_with(prefix))
     }
 
     /// Whether Skep or Docker chose this name for a link to containers. Such a link does not lead to other machines.
@@ -217,8 +217,6 @@ pub struct Facts {
     /// port, or back through the same port. Isolated ports prevent that, so rules separate the containers instead, and
     /// ports have hairpin mode.
     pub bridged: bool,
-    /// `nf_conntrack_max`; the kernel refuses further connections. 0: it is not known.
-    pub max_tracked_connections: u32,
     /// The node was a router before Skep enabled forwarding. It continues to forward packets between other links.
     pub router: bool,
     /// MTU for containers on networks where the path between two nodes has a smaller MTU than the underlay, by network

@@ -51,11 +51,11 @@ pub(super) fn is_filter(table: &ForeignTable, base: &str) -> bool {
 /// What to change so that a table admits this. Without it, what removes Skep's rules.
 #[must_use]
 pub fn edits(table: &ForeignTable, admitted: Option<&Admitted>) -> Vec<Edit> {
-    let listeners = |it: &Admitted| -> Vec<OwnRule> {
-        it.listeners.iter().filter(|at| Family::of(at.ip()) == table.id.family).map(OwnRule::for_port).collect()
+    let listeners = |admitted: &Admitted| -> Vec<OwnRule> {
+        admitted.listeners.iter().filter(|at| Family::of(at.ip()) == table.id.family).map(OwnRule::for_port).collect()
     };
-    let forward = edit(table, FORWARD, admitted.map(|it| for_links(table, it)));
-    forward.into_iter().chain(edit(table, INPUT, admitted.map(listeners).filter(|it| !it.is_empty()))).collect()
+    let forward = edit(table, FORWARD, admitted.map(|admitted| for_links(table, admitted)));
+    forward.into_iter().chain(edit(table, INPUT, admitted.map(listeners).filter(|rules| !rules.is_empty()))).collect()
 }
 
 fn edit(table: &ForeignTable, base: &'static str, wanted: Option<Vec<OwnRule>>) -> Option<Edit> {
@@ -74,8 +74,8 @@ fn edit(table: &ForeignTable, base: &'static str, wanted: Option<Vec<OwnRule>>) 
         return None;
     }
     let is_in_place = old_jumps.len() == 1 && found.rules[..end].last().is_some_and(|(_, rule)| is_own(rule));
-    let is_current = own.is_some_and(|own| own.rules.iter().map(|(_, it)| it).eq(wanted.iter().map(|it| &it.read)));
-    let rules = Some(wanted.into_iter().map(|it| it.written).collect());
+    let is_current = own.is_some_and(|own| own.rules.iter().map(|(_, rule)| rule).eq(wanted.iter().map(|rule| &rule.read)));
+    let rules = Some(wanted.into_iter().map(|rule| rule.written).collect());
     (!is_in_place || !is_current).then_some(Edit { base, chain, old_jumps, rules, before })
 }
 

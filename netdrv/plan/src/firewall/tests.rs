@@ -108,7 +108,7 @@ fn a_port_is_closed_if_it_is_closed_on_each_link() {
         let table = table(Hook::Input, true, usual.iter().cloned().chain(rule).collect(), vec![]);
         let found = closed_ports(&[table], &wanted, &["eth0".into(), "eth1".into()], &index);
         let expected = expected.map(|ports| format!("the chain ip filter INPUT closes {ports} for other nodes"));
-        assert_eq!(found.into_iter().next().map(|it| it.message), expected);
+        assert_eq!(found.into_iter().next().map(|obstacle| obstacle.message), expected);
     }
 }
 
@@ -136,8 +136,8 @@ fn the_jump_comes_once_and_directly_before_the_default() {
         let has_chain = own.is_some();
         let table = table(Hook::Forward, drops, base, Vec::from_iter(own.map(|rules| ("SKEP-FORWARD", rules))));
         let edit = iptables::edits(&table, Some(&admitted)).pop();
-        assert_eq!(edit.map(|it| (it.old_jumps, it.before)), expected, "{what}");
-        assert_eq!(iptables::edits(&table, None).pop().map(|it| it.rules), has_chain.then_some(None), "{what}");
+        assert_eq!(edit.map(|edit| (edit.old_jumps, edit.before)), expected, "{what}");
+        assert_eq!(iptables::edits(&table, None).pop().map(|edit| edit.rules), has_chain.then_some(None), "{what}");
     }
 }
 

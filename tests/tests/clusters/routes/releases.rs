@@ -30,7 +30,7 @@ fn no_request_fails_during_a_bad_release_and_failing_requests_are_a_condition() 
     skep(&cluster, "n1", &deploy(GOOD, "")?)?;
     http_client.trust(&skep(&cluster, "n1", "route ca")?)?;
     http_client.under_load("shop.test", 0, || {
-        refused(&cluster, "n1", &deploy(BAD, "")?, "500 on the new version")?;
+        refused(&cluster, "n1", &deploy(BAD, "")?, "GET / returns 500")?;
         skep(&cluster, "n1", &deploy(WITH_DATA, "")?)?;
         skep(&cluster, "n1", "service update --force shop_web").map(drop)
     })?;

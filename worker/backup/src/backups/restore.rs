@@ -89,7 +89,7 @@ impl Backups {
         };
         let (repository, snapshot) = spawn_blocking(open).await?.map_err(|error| failed(&error))?;
         let (volumes, name) = (self.0.engine.volumes().clone(), volume.to_owned());
-        if existing == ExistingContent::Displace && (volumes.is_present(volume) || volumes.is_kept(volume)) {
+        if existing == ExistingContent::Displace && (volumes.is_present(volume) || volumes.has_retained_copy(volume)) {
             let (volumes, name) = (volumes.clone(), name.clone());
             spawn_blocking(move || volumes.displace(&name)).await??;
         }

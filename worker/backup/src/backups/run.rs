@@ -8,7 +8,6 @@ use std::time::Duration;
 use skep_common::Hinted;
 use skep_common::labels::BackupPlan;
 use skep_engine::{Error, Result};
-use skep_image::Limits;
 use tokio::task::spawn_blocking;
 
 use super::{Backups, Busy, Secrets, Work, location, now_ns};
@@ -39,8 +38,14 @@ struct BackupTarget {
     is_scheduled: bool,
 }
 
+/// A backup that has opened its repository, and may have written to it.
+struct Attempt {
+    repository: Repository,
+    made: Result<(Snapshot, Summary)>,
+}
+
 /// Stores the output of a command: see [`output`].
-type StoreOutput = fn(&mut dyn Read, &Path, &Path, &Limits) -> io::Result<()>;
+type StoreOutput = fn(&mut dyn Read, &Path, &Path) -> io::Result<()>;
 
 impl Backups {
     /// Backs up a volume. `secrets`: `None` if they are in the plan's file. `save`: if the backup succeeds, the
@@ -195,11 +200,27 @@ impl Backups {
         if let Some(container) = after {
             errors.extend(self.run_after(volume, container, &plan.after).await.err().map(|error| error.to_string()));
         }
-        let (repository, snapshot, Summary { size, added, .. }) = match result {
-            Ok(made) => made,
-            Err(error) if errors.is_empty() => return Err(error),
-            Err(error) => return Err(Error::Failed(format!("{error}; {}", errors.join("; ")))),
+        let made = match result {
+            Ok(attempt) => self.finish(volume, plan, attempt, &mut errors).await,
+            Err(error) => Err(error),
         };
+        match made {
+            Ok(run) => Ok(Run { error: errors.join("; "), ..run }),
+            Err(error) if errors.is_empty() => Err(error),
+            Err(error) => Err(Error::Failed(format!("{error}; {}", errors.join("; ")))),
+        }
+    }
+
+    /// Removes the data of failed backups, and after a success the old snapshots.
+    async fn finish(&self, volume: &str, plan: &BackupPlan, attempt: Attempt, errors: &mut Vec<String>) -> Result<Run> {
+        let Attempt { repository, made } = attempt;
+        let (has_failed, shutdown) = (made.is_err(), self.0.stop.clone());
+        let clean_up = move || {
+            repository.clean_up(has_failed, &shutdown);
+            repository
+        };
+        let repository = spawn_blocking(clean_up).await?;
+        let (snapshot, Summary { size, added, .. }) = made?;
         let (id, name) = (snapshot.id(), volume.to_owned());
         if let Some(keep) = plan.keep {
             let created_ns = self.0.engine.volumes().find(volume)?.created_ns;
@@ -208,7 +229,7 @@ impl Backups {
             let removed = removed.unwrap_or_else(|error| Err(error.into()));
             errors.extend(removed.err().map(|error| format!("old snapshots can't be removed: {error}")));
         }
-        Ok(Run { snapshot: id, error: errors.join("; "), size, added, ..Run::default() })
+        Ok(Run { snapshot: id, size, added, ..Run::default() })
     }
 
     async fn read_volume(
@@ -218,10 +239,10 @@ impl Backups {
         container: Option<String>,
         BackupTarget { location, create, is_scheduled }: BackupTarget,
         context: Context,
-    ) -> Result<(Repository, Snapshot, Summary)> {
+    ) -> Result<Attempt> {
         let content = self.0.engine.volumes().content(volume).await?;
         let (name, inner) = (volume.to_owned(), Arc::clone(&self.0));
-        let (created, stamp) = (self.created(volume), self.0.engine.volumes().find(volume)?.stamp);
+        let (created, data_version) = (self.created(volume), self.0.engine.volumes().find(volume)?.data_version);
         let work = move || {
             if is_within(Path::new(&location.target), content.path()) {
                 let message = format!("the repository {} is in volume {name} itself", location.target);
@@ -239,33 +260,37 @@ impl Backups {
                     "mount its disk, or give --schedule again to begin a new one",
                 ))
             })?;
-            (repository.volume_created, repository.volume_stamp) = (created, stamp);
-            // A disk that was reset also has the claims of that time, until the node reaches a manager.
-            if is_scheduled {
-                repository.require_progress(&name)?;
-            }
+            (repository.volume_created, repository.data_version) = (created, data_version);
             let time = rustic_core::jiff::Timestamp::now();
             let collect = |what: &str, line: &str, store: StoreOutput| {
                 let Some(container) = container.as_ref().filter(|_| !line.is_empty()) else { return Ok(None) };
                 let scratch = inner.scratch()?;
-                let limits = output::limits(scratch.path(), command::is_of_token(&inner.engine, container, &name))?;
-                let store = |it: &mut dyn Read| store(it, content.path(), scratch.path(), &limits);
+                let store = |reader: &mut dyn Read| store(reader, content.path(), scratch.path());
                 command::capture(&inner.engine, container, line, &stop, store)
                     .map_err(|error| io::Error::other(format!("the command for its {what} failed: {error}")))?;
                 io::Result::Ok(Some(scratch))
             };
-            let archive = collect("archive", &plan.archive, output::store_archive)?;
-            let dump = collect("dump", &plan.dump, output::store_dump)?;
-            repository.dump_directory = dump.as_ref().map(|scratch| scratch.path().to_owned());
-            let frozen = content.snapshot()?;
-            let files = frozen.as_ref().map_or(content.path(), |(path, _)| path);
-            let directory = archive.as_ref().map_or(files, |scratch| scratch.path());
-            let (snapshot, summary) = repository.back_up(directory, &name, time)?;
-            Ok((repository, snapshot, summary))
+            let make = |repository: &mut Repository| -> io::Result<(Snapshot, Summary)> {
+                // A disk that was reset also has the claims of that time, until the node reaches a manager.
+                if is_scheduled {
+                    repository.require_progress(&name)?;
+                }
+                let archive = collect("archive", &plan.archive, output::store_archive)?;
+                let dump = collect("dump", &plan.dump, output::store_dump)?;
+                repository.dump_directory = dump.as_ref().map(|scratch| scratch.path().to_owned());
+                let frozen = content.snapshot()?;
+                let files = frozen.as_ref().map_or(content.path(), |(path, _)| path);
+                repository.back_up(archive.as_ref().map_or(files, |scratch| scratch.path()), &name, time)
+            };
+            let made = make(&mut repository).map_err(|error| not_backed_up(&name, &error));
+            Ok(Attempt { repository, made })
         };
-        let failed = |error: std::io::Error| Error::Failed(format!("volume {volume} was not backed up: {error}"));
-        spawn_blocking(work).await?.map_err(failed)
+        spawn_blocking(work).await?.map_err(|error| not_backed_up(volume, &error))
     }
+}
+
+fn not_backed_up(volume: &str, error: &io::Error) -> Error {
+    Error::Failed(format!("volume {volume} was not backed up: {error}"))
 }
 
 /// Whether a directory, which may not exist yet, is in another one.

@@ -9,6 +9,7 @@
 mod archive;
 mod backend;
 mod bucket;
+mod clean_up;
 mod key;
 mod lock;
 mod mode;
@@ -34,7 +35,7 @@ use rustic_core::{
     BlobId, ConfigOptions, Credentials, IndexedFullStatus, KeyOptions, OpenStatus, RepositoryBackends,
     RepositoryOptions, RusticError, TreeId,
 };
-use skep_proto::v1::VolumeStamp;
+use skep_proto::v1::DataVersion;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -155,12 +156,13 @@ impl Context {
 pub(crate) struct Repository {
     backend: Arc<Backend>,
     key: MasterKey,
+    location: Location,
     /// This node.
     machine: Machine,
     /// When the volume that is backed up was created. Its snapshots record that.
     pub(crate) volume_created: Option<rustic_core::jiff::Timestamp>,
-    /// The stamp of that volume, which they record too.
-    pub(crate) volume_stamp: Option<VolumeStamp>,
+    /// The data version of that volume, which they record too.
+    pub(crate) data_version: Option<DataVersion>,
     /// The directory with the dump that the next snapshot has as an additional file.
     pub(crate) dump_directory: Option<std::path::PathBuf>,
     /// See [`Location::is_of_swarm`].
@@ -203,14 +205,24 @@ impl Repository {
             return Ok(Self {
                 backend,
                 key,
+                location: location.clone(),
                 machine,
                 volume_created: None,
-                volume_stamp: None,
+                data_version: None,
                 dump_directory: None,
                 is_of_swarm: *is_of_swarm,
             });
         }
         Err(invalid(format!("{target} has files of a repository, but no file {CONFIG}; use another place")))
+    }
+
+    /// The same repository for other work, to which a failure or cancellation of this one does not apply.
+    fn reopen(&self, stop: CancellationToken) -> io::Result<Self> {
+        let store = file_store(&self.location, stop.clone())?;
+        let backend = Arc::new(Backend::new(store, &self.location.target, Context::new(stop)));
+        backend.set_key(&self.key)?;
+        let (key, location, machine) = (self.key.clone(), self.location.clone(), self.machine.clone());
+        Ok(Self { backend, key, location, machine, dump_directory: None, ..*self })
     }
 
     /// Whether there is a repository. Needs no password.

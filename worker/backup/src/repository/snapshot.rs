@@ -7,7 +7,7 @@ use rustic_core::TreeId;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
 use skep_common::Hinted;
-use skep_proto::v1::VolumeStamp;
+use skep_proto::v1::DataVersion;
 
 use super::{Repository, invalid, library_error};
 
@@ -17,8 +17,8 @@ const MAX_NAMES: usize = 20;
 pub(super) const MACHINE_TAG: &str = "machine=";
 /// The start of the tag that says when the volume of a snapshot was created.
 pub(super) const CREATED_TAG: &str = "volume-created=";
-/// The start of the tag that has the stamp of that volume.
-const STAMP_TAG: &str = "volume-stamp=";
+/// The start of the tag that has the data version of that volume.
+const DATA_VERSION_TAG: &str = "volume-stamp=";
 
 /// A backup in a repository.
 #[derive(Debug, Clone)]
@@ -32,7 +32,7 @@ pub struct Snapshot {
     /// Tells volumes with the same name apart. Earlier versions did not record it.
     volume_created: Option<Timestamp>,
     /// Orders the snapshots of one volume by the age of their data.
-    volume_stamp: Option<VolumeStamp>,
+    data_version: Option<DataVersion>,
     pub(super) id: SnapshotId,
     /// The newest snapshot of the same volume when this one was made.
     pub(super) parent: Option<SnapshotId>,
@@ -49,13 +49,13 @@ impl Snapshot {
         let machine_id = file.tags.iter().find_map(|tag| Some(tag.strip_prefix(MACHINE_TAG)?.to_owned()));
         let size = file.summary.as_ref().map(|summary| summary.total_bytes_processed);
         let volume_created = file.tags.iter().find_map(|tag| tag.strip_prefix(CREATED_TAG)?.parse().ok());
-        let volume_stamp = file.tags.iter().find_map(|tag| parse_stamp(tag));
+        let data_version = file.tags.iter().find_map(|tag| parse_data_version(tag));
         Self {
             time,
             hostname: file.hostname,
             machine_id,
             volume_created,
-            volume_stamp,
+            data_version,
             id,
             parent: file.parent,
             tree: file.tree,
@@ -118,8 +118,8 @@ impl Repository {
 
     /// Fails if the volume has older data than at the last snapshot of `/NAME` of this machine.
     pub(crate) fn require_progress(&self, name: &str) -> io::Result<()> {
-        let last = self.own_snapshots(name)?.pop().and_then(|last| last.volume_stamp);
-        if self.volume_stamp.zip(last).is_some_and(|(own, last)| own.identity == last.identity && !own.continues(last))
+        let last = self.own_snapshots(name)?.pop().and_then(|last| last.data_version);
+        if self.data_version.zip(last).is_some_and(|(own, last)| own.identity == last.identity && !own.continues(last))
         {
             let hint = format!("restore that backup, or continue with this data: skep volume backup {name}");
             return Err(invalid(Hinted::new("it has older data than its last backup", hint)));
@@ -208,14 +208,14 @@ impl Repository {
     }
 }
 
-pub(super) fn stamp_tag(VolumeStamp { identity, epoch, generation }: VolumeStamp) -> String {
-    format!("{STAMP_TAG}{identity}.{epoch}.{generation}")
+pub(super) fn data_version_tag(DataVersion { identity, epoch, generation }: DataVersion) -> String {
+    format!("{DATA_VERSION_TAG}{identity}.{epoch}.{generation}")
 }
 
-fn parse_stamp(tag: &str) -> Option<VolumeStamp> {
-    let mut numbers = tag.strip_prefix(STAMP_TAG)?.split('.');
+fn parse_data_version(tag: &str) -> Option<DataVersion> {
+    let mut numbers = tag.strip_prefix(DATA_VERSION_TAG)?.split('.');
     let mut next = || numbers.next()?.parse::<u64>().ok();
-    Some(VolumeStamp { identity: next()?, epoch: next()?, generation: next()? })
+    Some(DataVersion { identity: next()?, epoch: next()?, generation: next()? })
 }
 
 /// Whether sorted snapshots are those of one volume that has moved: no machine has made one after its successor began.

@@ -339,9 +339,9 @@ impl ProgramStreams {
             return Ok(Self { stdin, stdout: Some(pipe::Receiver::from_owned_fd_unchecked(terminal)?), stderr: None });
         }
         Ok(Self {
-            stdin: exec.stdin.take().map(|it| pipe::Sender::from_owned_fd(it.into_owned_fd()?)).transpose()?,
-            stdout: exec.stdout.take().map(|it| pipe::Receiver::from_owned_fd(it.into_owned_fd()?)).transpose()?,
-            stderr: exec.stderr.take().map(|it| pipe::Receiver::from_owned_fd(it.into_owned_fd()?)).transpose()?,
+            stdin: exec.stdin.take().map(|stdin| pipe::Sender::from_owned_fd(stdin.into_owned_fd()?)).transpose()?,
+            stdout: exec.stdout.take().map(|stdout| pipe::Receiver::from_owned_fd(stdout.into_owned_fd()?)).transpose()?,
+            stderr: exec.stderr.take().map(|stdout| pipe::Receiver::from_owned_fd(stdout.into_owned_fd()?)).transpose()?,
         })
     }
 

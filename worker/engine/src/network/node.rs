@@ -448,9 +448,9 @@ impl NodeNetwork {
         match address.to_canonical() {
             IpAddr::V4(address) => {
                 desired.swarm.is_some() && desired.gateway.contains(&address)
-                    || bridges.any(|it| it.gateway.contains(&address))
+                    || bridges.any(|bridge| bridge.gateway.contains(&address))
             }
-            IpAddr::V6(address) => bridges.flat_map(|it| &it.ipv6).any(|it| it.range.prefix().contains(&address)),
+            IpAddr::V6(address) => bridges.flat_map(|bridge| &bridge.ipv6).any(|ipv6| ipv6.range.prefix().contains(&address)),
         }
     }
 

@@ -86,20 +86,20 @@ mod tests {
     fn images_that_no_task_can_run_with_are_refused() {
         type Change = fn(&mut ImageConfig);
         let table: [(Change, bool, &str); 7] = [
-            (|it| it.exposed_ports = ["80/tcp".into(), "53/udp".into()].into(), true, ""),
-            (|it| it.exposed_ports = ["80/tcp".into(), "443/tcp".into()].into(), true, "TCP ports: 443, 80"),
+            (|image| image.exposed_ports = ["80/tcp".into(), "53/udp".into()].into(), true, ""),
+            (|image| image.exposed_ports = ["80/tcp".into(), "443/tcp".into()].into(), true, "TCP ports: 443, 80"),
             (|_| {}, true, "exposes no TCP port"),
             (|_| {}, false, ""),
-            (|it| it.cmd = None, false, "No command specified"),
-            (|it| it.volumes = (0..65).map(|n| format!("/{n}")).collect(), false, "more than 64 volumes"),
-            (|it| it.stop_signal = Some("SIGNOPE".into()), false, "stop signal"),
+            (|image| image.cmd = None, false, "No command specified"),
+            (|image| image.volumes = (0..65).map(|n| format!("/{n}")).collect(), false, "more than 64 volumes"),
+            (|image| image.stop_signal = Some("SIGNOPE".into()), false, "stop signal"),
         ];
         for (change, needs_port, expected) in table {
             let mut image = ImageConfig { cmd: Some(vec!["serve".into()]), ..ImageConfig::default() };
             change(&mut image);
             let refusal = check_image(&ContainerSpec::default(), &image, needs_port).err().map(String::from);
             assert!(
-                refusal.as_ref().map_or(expected.is_empty(), |it| !expected.is_empty() && it.contains(expected)),
+                refusal.as_ref().map_or(expected.is_empty(), |refusal| !expected.is_empty() && refusal.contains(expected)),
                 "{expected}: {refusal:?}"
             );
         }

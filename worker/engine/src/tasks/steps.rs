@@ -156,7 +156,6 @@ impl TaskSteps for NodeSteps {
         if let Some(why) = &task.container.invalid {
             return Err(Error::Invalid(why.clone()));
         }
-        self.0.check_file_systems(&task.container)?;
         let spec = task.container.container.spec.clone().unwrap_or_default();
         for mount in spec.mounts.iter().filter(|mount| mount.r#type() == MountType::Image) {
             let (image, registry_auth, labels) =
@@ -237,7 +236,7 @@ impl TaskSteps for NodeSteps {
         let Some((probe, namespace, addresses)) = siblings() else { return Answers::new() };
         let ask = |endpoint| http_probe::ask(task.agent(), namespace.clone(), endpoint, probe, SIBLING_TIMEOUT);
         let answers = futures::future::join_all(addresses.into_iter().take(MAX_SIBLINGS).map(ask)).await;
-        let mut answers: Vec<_> = answers.into_iter().flatten().filter_map(|(port, it)| Some((port, it?))).collect();
+        let mut answers: Vec<_> = answers.into_iter().flatten().filter_map(|(port, answer)| Some((port, answer?))).collect();
         // The last one of each port stays.
         answers.sort_by_key(|(_, answer)| answer.quality());
         answers.into_iter().collect()
@@ -289,11 +288,7 @@ impl Containers {
             Err(error) => matches!(error, Error::NotFound { .. }),
         };
         if is_missing {
-            tokio::select! {
-                biased;
-                error = self.disk_shortage(), if task.container.limited_stack().is_some() => return Err(error),
-                fetched = task.agent().image(spec) => fetched.map_err(|why| Error::Invalid(why.to_string()))?,
-            }
+            task.agent().image(spec).await.map_err(|why| Error::Invalid(why.to_string()))?;
             found = self.image(by_source(&name)).await;
         }
         found.map_err(|error| match error {
@@ -308,8 +303,8 @@ impl Containers {
     async fn check_paths(&self, mut spec: ContainerSpec) -> Result<()> {
         self.protect_directories(spec.mounts.iter_mut());
         let required = spec.required_paths();
-        let missing = admission::missing_paths(required.iter().map(|it| it.path.clone()).collect()).await;
-        required.iter().find(|it| missing.contains(&it.path)).map_or(Ok(()), |path| Err(missing_path(path)))
+        let missing = admission::missing_paths(required.iter().map(|required| required.path.clone()).collect()).await;
+        required.iter().find(|required| missing.contains(&required.path)).map_or(Ok(()), |path| Err(missing_path(path)))
     }
 
     /// Keeps the node from creating directories that earlier tasks have used. An empty one would hide that their data
@@ -389,21 +384,16 @@ impl Containers {
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         let service = container.name.split('.').next().unwrap_or_default();
         let owning_service = Some(service).filter(|_| !container.spec.as_ref().is_some_and(ContainerSpec::is_idle));
-        volumes::mark_for_task(&container.id, owning_service, task.container.limited_stack(), &mut mounts);
+        volumes::mark_for_task(&container.id, owning_service, &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();
         let has_own_processes = container.spec.as_ref().is_none_or(|spec| spec.pid_mode.is_empty());
-        if has_own_processes && task.container.disk.as_ref().is_none_or(|it| it.admits(skep_runtime::btrfs::MAGIC)) {
+        if has_own_processes {
             self.0.volumes.place_new_volumes(&mounts).await;
         }
         self.0.volumes.create_for_task(&container.id, service, mounts).await?;
         let mut spec = self.runtime_spec(&container, image, netns).await?;
         spec.filesystem.files = files;
-        spec.log.keep = self.0.runtime.kept_logs().of_task(
-            task.container.limited_stack(),
-            &spec.resources.service,
-            task_id.as_str(),
-        );
-        spec.security.sparse_allocation = task.container.limited_stack().is_some();
+        spec.log.keep = self.0.runtime.kept_logs().of_task(&spec.resources.service, task_id.as_str());
         if !volumes.is_empty() {
             spec.labels.push((VOLUMES_LABEL.to_owned(), volumes.join(",")));
         }

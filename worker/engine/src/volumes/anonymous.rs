@@ -2,7 +2,6 @@
 //! managers learn of the former one, and warn.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::SystemTime;
 
 use skep_lifecycle::volume::keeps_anonymous;
@@ -10,26 +9,10 @@ use skep_proto::time::{NS_PER_SECOND, duration, unix_ns};
 use skep_proto::v1::LocalVolume;
 use tokio::task::spawn_blocking;
 
-use super::{MAX_VOLUMES, Volumes, task_container_of};
-use crate::error::{Error, Result};
+use super::{Volumes, task_container_of};
 
 /// The name of the service for whose task an anonymous volume was created.
 pub(super) const SERVICE_LABEL: &str = "io.skep.task-service";
-/// Marks a volume that never outlives its container: the limits for the disk of a token's stack would not count it.
-/// The value is that stack.
-pub(super) const TRANSIENT_LABEL: &str = "io.skep.transient";
-
-/// Refuses another anonymous volume if the stack would have more than a quarter of the number that it leaves to
-/// others. No quota counts those that an image declares.
-pub(super) fn require_share<'a>(stack: &str, all: impl ExactSizeIterator<Item = &'a Arc<LocalVolume>>) -> Result<()> {
-    let share = MAX_VOLUMES.saturating_sub(all.len()) / 4;
-    let of_stack = all.filter(|volume| volume.labels.get(TRANSIENT_LABEL).is_some_and(|owner| owner == stack));
-    if of_stack.filter(|volume| task_container_of(volume).is_some()).count() < share {
-        return Ok(());
-    }
-    let message = format!("stack {stack} has its share of this node's volumes");
-    Err(Error::conflict(message, "use fewer anonymous volumes, also in images"))
-}
 
 impl Volumes {
     /// Finds the data that ended tasks have left, and removes what has expired.
@@ -37,7 +20,7 @@ impl Volumes {
         let this = self.clone();
         let closed = move || {
             let open = this.open_names();
-            let all = this.list().into_iter().filter(|it| service_of(it).is_some() && !open.contains(&it.name));
+            let all = this.list().into_iter().filter(|other| service_of(other).is_some() && !open.contains(&other.name));
             all.map(|volume| (this.users(&volume.name).is_empty(), volume)).collect::<Vec<_>>()
         };
         for (is_unused, volume) in spawn_blocking(closed).await.unwrap_or_default() {
@@ -51,12 +34,12 @@ impl Volumes {
 
     /// Whether an anonymous volume stays although its container is gone.
     pub(super) async fn outlives_task(&self, volume: &LocalVolume) -> bool {
-        if service_of(volume).is_none() || volume.labels.contains_key(TRANSIENT_LABEL) {
+        if service_of(volume).is_none() {
             return false;
         }
         let Some(left_ns) = self.left_since(volume).await else { return false };
         let all = self.list();
-        let older = all.iter().filter(|it| (1..left_ns).contains(&it.left_ns) && service_of(it) == service_of(volume));
+        let older = all.iter().filter(|other| (1..left_ns).contains(&other.left_ns) && service_of(other) == service_of(volume));
         keeps_anonymous(duration((unix_ns(SystemTime::now()) - left_ns).max(0)), older.count())
     }
 

@@ -7,7 +7,7 @@ mod moves;
 mod places;
 mod pool;
 mod snapshots;
-mod stamps;
+mod data_versions;
 mod subvolumes;
 mod swarm;
 mod usage;
@@ -21,9 +21,9 @@ use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use sha2::{Digest as _, Sha256};
 use skep_common::labels::BackupPlan;
-use skep_lifecycle::volume::first_stamp;
+use skep_lifecycle::volume::first_data_version;
 use skep_proto::time::unix_ns;
-use skep_proto::v1::{self, Driver, LocalVolume, MountType, VolumeOptions, VolumeStamp};
+use skep_proto::v1::{self, Driver, LocalVolume, MountType, VolumeOptions, DataVersion};
 use skep_runtime::{VolumeSource, mount_volume, unmount_volume};
 use tokio::task::spawn_blocking;
 
@@ -108,7 +108,7 @@ impl Volumes {
         std::fs::create_dir_all(&dir)
             .map_err(|error| Error::failed("the directory of volumes can't be created", &error))?;
         let (records, stored) = Records::<LocalVolume>::open(data_dir.join("volume-records"), |volume| &volume.name)?;
-        let leases = leases::Leases::open(run_dir, stored.found.iter().map(|volume| (&volume.name, volume.lease_term)));
+        let leases = leases::Leases::open(run_dir, stored.found.iter().map(|volume| (&volume.name, volume.lease_epoch)));
         let leases = leases.map_err(|error| Error::failed("the leases of volumes can't be read", &error))?;
         let pool = pool::SubvolumePool::open(&dir);
         let volumes = stored.found.into_iter().map(|volume| (volume.name.clone(), Arc::new(volume))).collect();
@@ -272,11 +272,11 @@ impl Volumes {
     /// Returns the volume with this name, and whether it had to be created.
     fn insert(&self, new: NewVolume) -> Result<(Arc<LocalVolume>, bool)> {
         // The managers may never learn that a user has removed its predecessor.
-        let stamp = (!self.was_removed(&new.name)).then(|| first_stamp(stamps::new_identity()));
-        self.insert_with(new, stamp)
+        let data_version = (!self.was_removed(&new.name)).then(|| first_data_version(data_versions::new_identity()));
+        self.insert_with(new, data_version)
     }
 
-    fn insert_with(&self, mut new: NewVolume, stamp: Option<VolumeStamp>) -> Result<(Arc<LocalVolume>, bool)> {
+    fn insert_with(&self, mut new: NewVolume, data_version: Option<DataVersion>) -> Result<(Arc<LocalVolume>, bool)> {
         names::check("volume", &new.name)?;
         if !["", DRIVER].contains(&new.driver.as_str()) {
             let driver = &new.driver;
@@ -302,9 +302,6 @@ impl Volumes {
         if table.volumes.len() >= MAX_VOLUMES {
             return Err(Error::conflict(format!("this node has {MAX_VOLUMES} volumes"), "remove some first"));
         }
-        if let Some(stack) = new.labels.get(anonymous::TRANSIENT_LABEL) {
-            anonymous::require_share(stack, table.volumes.values())?;
-        }
         let (created_ns, name) = (unix_ns(SystemTime::now()), new.name);
         let path = self.mountpoint(&name);
         let created = std::fs::create_dir_all(&path);
@@ -314,7 +311,7 @@ impl Volumes {
             created_ns,
             labels: new.labels,
             options: new.options,
-            stamp,
+            data_version,
             ..LocalVolume::default()
         };
         self.0.records.save(&name, &volume)?;
@@ -354,7 +351,7 @@ impl Volumes {
 
     /// Removes a volume that no container has. If it has moved to another node, removes the copy that this node keeps.
     fn delete(&self, name: &str) -> Result<()> {
-        if self.find(name).is_err() && self.remove_kept(name)? {
+        if self.find(name).is_err() && self.remove_retained(name)? {
             return Ok(());
         }
         self.delete_locked(&mut self.0.table.lock(), name)
@@ -481,20 +478,13 @@ fn anonymous_name(container: &str, target: &str) -> String {
 }
 
 /// Marks the anonymous volumes among the mounts of a task's container, so that a later daemon can remove them without
-/// the container. `limited_stack`: the task's stack, if it has to spare the disk; its volumes then go with their data.
-/// So do those without a `service`, which belong to a one-off task.
-pub(crate) fn mark_for_task(
-    container: &str,
-    service: Option<&str>,
-    limited_stack: Option<&str>,
-    mounts: &mut [v1::Mount],
-) {
+/// the container. Those without a `service` belong to a one-off task, and are removed with their data.
+pub(crate) fn mark_for_task(container: &str, service: Option<&str>, mounts: &mut [v1::Mount]) {
     for mount in mounts.iter_mut().filter(|mount| mount.source == anonymous_name(container, &mount.target)) {
         let value = format!("{container} {}", mount.target);
         let labels = &mut mount.volume.get_or_insert_default().labels;
         labels.insert(TASK_MOUNT_LABEL.to_owned(), value);
         labels.extend(service.map(|service| (anonymous::SERVICE_LABEL.to_owned(), service.to_owned())));
-        labels.extend(limited_stack.map(|stack| (anonymous::TRANSIENT_LABEL.to_owned(), stack.to_owned())));
     }
 }
 

@@ -36,10 +36,10 @@ const KEEP_INCOMPLETE: Duration = Duration::from_secs(60);
 const THAW_TIMEOUT: Duration = Duration::from_secs(30);
 const THAW_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) const KEPT: &str = ".kept";
+pub(super) const RETAINED: &str = ".kept";
 const INCOMING: &str = ".incoming";
 const INCOMPLETE: &str = ".incomplete";
-pub(super) const COPY_DIRECTORIES: [&str; 3] = [KEPT, INCOMING, INCOMPLETE];
+pub(super) const COPY_DIRECTORIES: [&str; 3] = [RETAINED, INCOMING, INCOMPLETE];
 /// Prefix of the directories in these three that wait for their removal.
 const DISCARDED: &str = ".discarded-";
 pub(super) const CONTENT: &str = "_data";
@@ -117,7 +117,7 @@ impl Volumes {
         }
         let own = self.0.dir.join(name);
         if own.exists() {
-            self.set_aside(&own, KEPT, name).map_err(failed(name, "retired"))?;
+            self.set_aside(&own, RETAINED, name).map_err(failed(name, "retired"))?;
         }
         self.0.records.remove(name)?;
         {
@@ -131,12 +131,12 @@ impl Volumes {
 
     /// Renames a copy into a directory whose entries expire.
     fn set_aside(&self, copy: &Path, directory: &str, name: &str) -> io::Result<()> {
-        let kept = self.0.dir.join(directory).join(name);
+        let retained = self.0.dir.join(directory).join(name);
         create_private(&self.0.dir.join(directory))?;
-        discard(&kept)?;
+        discard(&retained)?;
         File::open(copy)?.set_modified(SystemTime::now())?;
-        fs::rename(copy, &kept)?;
-        file::sync_parent(&kept)
+        fs::rename(copy, &retained)?;
+        file::sync_parent(&retained)
     }
 
     /// Prepares an empty place for a copy. An unused volume with this name and without files is removed.
@@ -202,7 +202,7 @@ impl Volumes {
         self.install(volume, &self.incoming(name).join(CONTENT))
     }
 
-    /// Leaves the copies of all other volumes, whose moves have ended, to [`Volumes::expire_kept`].
+    /// Leaves the copies of all other volumes, whose moves have ended, to [`Volumes::expire_retained`].
     ///
     /// # Errors
     /// A copy can not be removed from the disk.
@@ -212,7 +212,7 @@ impl Volumes {
                 if fs::read_dir(path.join(CONTENT)).is_ok_and(|mut files| files.next().is_some())
                     && let Err(error) = self.set_aside(&path, INCOMPLETE, &name)
                 {
-                    tracing::warn!(volume = name, %error, "the incomplete copy can't be kept");
+                    tracing::warn!(volume = name, %error, "the incomplete copy can't be retained");
                 }
                 discard(&path).map_err(failed(&name, "discarded"))?;
                 self.notify();
@@ -226,14 +226,14 @@ impl Volumes {
     /// # Errors
     /// It has neither.
     pub fn require_copy(&self, name: &str) -> Result<()> {
-        if self.is_present(name) || self.is_kept(name) {
+        if self.is_present(name) || self.has_retained_copy(name) {
             return Ok(());
         }
         let hint = "restore a backup there first with \"skep volume restore\", or create an empty volume there";
         Err(Error::conflict(format!("it has no volume {name}"), hint))
     }
 
-    /// Makes the kept content of a volume the volume again, unless this node has one with the name.
+    /// Makes the retained content of a volume the volume again, unless this node has one with the name.
     ///
     /// # Errors
     /// Those of [`Volumes::require_copy`], or the disk fails.
@@ -246,12 +246,12 @@ impl Volumes {
         if !self.mountpoint(name).exists() {
             self.require_copy(name)?;
         }
-        self.install(volume, &self.0.dir.join(KEPT).join(name).join(CONTENT))
+        self.install(volume, &self.0.dir.join(RETAINED).join(name).join(CONTENT))
     }
 
     /// The copies from before a move, each with the moment since which it has not changed.
-    pub(super) fn kept(&self) -> BTreeMap<String, UnixTime> {
-        let copies = entries(&self.0.dir.join(KEPT)).into_iter().filter(|(name, _)| self.is_kept(name));
+    pub(super) fn retained(&self) -> BTreeMap<String, UnixTime> {
+        let copies = entries(&self.0.dir.join(RETAINED)).into_iter().filter(|(name, _)| self.has_retained_copy(name));
         let frozen_at = |copy: PathBuf| fs::metadata(copy.join(FROZEN)).and_then(|marker| marker.modified());
         copies.map(|(name, copy)| (name, frozen_at(copy).map_or(UnixTime::EPOCH, UnixTime::from))).collect()
     }
@@ -262,10 +262,10 @@ impl Volumes {
         all.filter(|name| !name.starts_with(DISCARDED)).collect()
     }
 
-    /// Discards the kept and incomplete copies whose time is over. One that may be the last data gets that time again.
-    /// Returns the time until the next one expires.
-    pub fn expire_kept(&self, now: SystemTime, may_be_last: impl Fn(&str) -> bool) -> Option<Duration> {
-        let copies = [(KEPT, KEEP), (INCOMPLETE, KEEP_INCOMPLETE)].into_iter().flat_map(|(directory, period)| {
+    /// Discards the retained and incomplete copies whose time is over. One that may be the last data gets that time
+    /// again. Returns the time until the next one expires.
+    pub fn expire_retained(&self, now: SystemTime, may_be_last: impl Fn(&str) -> bool) -> Option<Duration> {
+        let copies = [(RETAINED, KEEP), (INCOMPLETE, KEEP_INCOMPLETE)].into_iter().flat_map(|(directory, period)| {
             entries(&self.0.dir.join(directory)).into_iter().map(move |(name, path)| (name, path, period))
         });
         let copies = copies.filter(|(name, ..)| !name.starts_with(DISCARDED));
@@ -307,22 +307,22 @@ impl Volumes {
     pub(super) fn load_frozen(&self) {
         // A full disk is a reason for a move, and would have no block for it then. `retire` tries again, and reports
         // errors.
-        let _ = create_private(&self.0.dir.join(KEPT));
+        let _ = create_private(&self.0.dir.join(RETAINED));
         let is_frozen = |name: &String| {
             let own = self.0.dir.join(name);
-            own.join(FROZEN).exists() || (!own.exists() && self.is_kept(name))
+            own.join(FROZEN).exists() || (!own.exists() && self.has_retained_copy(name))
         };
         let frozen = self.list().iter().map(|volume| volume.name.clone()).filter(is_frozen).collect();
         self.0.table.lock().frozen = frozen;
     }
 
-    /// Removes the kept content of a volume before its day is over. Returns whether there was any.
-    pub(super) fn remove_kept(&self, name: &str) -> Result<bool> {
-        if !self.is_kept(name) {
+    /// Removes the retained content of a volume before its day is over. Returns whether there was any.
+    pub(super) fn remove_retained(&self, name: &str) -> Result<bool> {
+        if !self.has_retained_copy(name) {
             return Ok(false);
         }
-        let discarded = discarded_name(&self.0.dir.join(KEPT).join(name));
-        let renamed = fs::rename(self.0.dir.join(KEPT).join(name), &discarded);
+        let discarded = discarded_name(&self.0.dir.join(RETAINED).join(name));
+        let renamed = fs::rename(self.0.dir.join(RETAINED).join(name), &discarded);
         self.notify();
         renamed.and_then(|()| self.remove_directory(&discarded)).map_err(failed(name, "removed"))?;
         Ok(true)
@@ -335,12 +335,12 @@ impl Volumes {
 
     /// Refuses a user's container that would get an empty volume in place of one that has moved away.
     pub(crate) fn require_not_moved(&self, mounts: &[v1::Mount]) -> Result<()> {
-        names_of(mounts).try_for_each(|name| self.require_not_kept(&name))
+        names_of(mounts).try_for_each(|name| self.require_not_retained(&name))
     }
 
     /// The error for a volume that a container needs, and that does not exist.
     pub(super) fn absent(&self, name: &str) -> Error {
-        if !self.is_kept(name) {
+        if !self.has_retained_copy(name) {
             return missing(name);
         }
         let hint = format!(
@@ -354,8 +354,8 @@ impl Volumes {
     ///
     /// # Errors
     /// This node keeps such a copy.
-    pub fn require_not_kept(&self, name: &str) -> Result<()> {
-        if self.find(name).is_err() && self.is_kept(name) { Err(self.absent(name)) } else { Ok(()) }
+    pub fn require_not_retained(&self, name: &str) -> Result<()> {
+        if self.find(name).is_err() && self.has_retained_copy(name) { Err(self.absent(name)) } else { Ok(()) }
     }
 
     /// Waits until none of these volumes is frozen or lacks its lease, or until the timeout.
@@ -379,7 +379,7 @@ impl Volumes {
             }
             File::open(&own)?;
             // The volume is back, so the content from before it left is of no use.
-            discard(&self.0.dir.join(KEPT).join(name))?;
+            discard(&self.0.dir.join(RETAINED).join(name))?;
             file::sync_parent(&own).and_then(|()| file::sync_parent(&self.0.dir.join(name)))
         };
         rename().map_err(failed(name, "installed"))?;
@@ -400,7 +400,7 @@ impl Volumes {
         let (copy, own) = (content.parent().unwrap_or(content), self.0.dir.join(name));
         // A conversion replaces the volume.
         if self.is_frozen(name) && self.mountpoint(name).exists() {
-            self.set_aside(&own, KEPT, name)?;
+            self.set_aside(&own, RETAINED, name)?;
         }
         match fs::remove_dir(self.mountpoint(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -441,8 +441,8 @@ impl Volumes {
     }
 
     /// Whether this node keeps the content that a volume had before a move.
-    pub fn is_kept(&self, name: &str) -> bool {
-        names::check("volume", name).is_ok() && self.0.dir.join(KEPT).join(name).join(CONTENT).exists()
+    pub fn has_retained_copy(&self, name: &str) -> bool {
+        names::check("volume", name).is_ok() && self.0.dir.join(RETAINED).join(name).join(CONTENT).exists()
     }
 
     fn incoming(&self, name: &str) -> PathBuf {
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frozen_or_retired_volume_cannot_be_mounted_and_is_kept_for_a_day() {
+    fn a_frozen_or_retired_volume_cannot_be_mounted_and_is_retained_for_a_day() {
         let dir = tempfile::tempdir().unwrap();
         let restart = || open(dir.path()).unwrap();
         restart().insert(volume("data")).unwrap();
@@ -513,24 +513,24 @@ mod tests {
             restart().freeze("data").unwrap();
             restart().retire("data").unwrap();
             assert!(restart().open_for("c", "data").unwrap_err().to_string().contains("was moved"));
-            assert!(restart().expire_kept(SystemTime::now() + KEEP / 2, |_| false).is_some());
-            assert!(restart().kept()["data"] > UnixTime::EPOCH);
+            assert!(restart().expire_retained(SystemTime::now() + KEEP / 2, |_| false).is_some());
+            assert!(restart().retained()["data"] > UnixTime::EPOCH);
             if is_adopted {
                 restart().adopt(&moved()).unwrap();
-                assert!(restart().kept().is_empty());
+                assert!(restart().retained().is_empty());
                 assert_eq!(content(&restart()), "rows");
             }
         }
         let late = SystemTime::now() + KEEP * 2;
-        assert_eq!(restart().expire_kept(late, |name| name == "data"), Some(KEEP));
-        assert!(restart().expire_kept(late + KEEP / 2, |_| false).is_some(), "the last data has got another day");
-        assert_eq!(restart().expire_kept(late + KEEP * 2, |_| false), None);
+        assert_eq!(restart().expire_retained(late, |name| name == "data"), Some(KEEP));
+        assert!(restart().expire_retained(late + KEEP / 2, |_| false).is_some(), "the last data has got another day");
+        assert_eq!(restart().expire_retained(late + KEEP * 2, |_| false), None);
         restart().sweep();
-        assert!(restart().adopt(&moved()).is_err() && entries(&restart().0.dir.join(KEPT)).is_empty());
+        assert!(restart().adopt(&moved()).is_err() && entries(&restart().0.dir.join(RETAINED)).is_empty());
     }
 
     #[test]
-    fn kept_content_that_is_displaced_becomes_a_volume() {
+    fn retained_content_that_is_displaced_becomes_a_volume() {
         let dir = tempfile::tempdir().unwrap();
         let volumes = open(dir.path()).unwrap();
         volumes.insert(volume("data")).unwrap();
@@ -538,7 +538,7 @@ mod tests {
         volumes.freeze("data").and_then(|()| volumes.retire("data")).and_then(|()| volumes.displace("data")).unwrap();
         let volumes = open(dir.path()).unwrap();
         let former = volumes.open_for("c", &volumes.list()[0].name).unwrap();
-        assert!(volumes.kept().is_empty() && former.join("file").exists());
+        assert!(volumes.retained().is_empty() && former.join("file").exists());
     }
 
     #[test]
@@ -551,7 +551,7 @@ mod tests {
         assert!(volumes.adopt(&moved()).is_err());
         volumes.insert(volume("data")).unwrap();
         for (days, may_be_last, copies) in [(0, false, 1), (1, true, 1), (2, false, 0)] {
-            volumes.expire_kept(SystemTime::now() + KEEP * days, |_| may_be_last);
+            volumes.expire_retained(SystemTime::now() + KEEP * days, |_| may_be_last);
             assert_eq!(volumes.incomplete().len(), copies, "day {days}");
         }
     }

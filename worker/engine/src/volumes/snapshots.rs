@@ -2,7 +2,7 @@
 //! crash.
 //!
 //! Their names in the pool are `STANDBY.ROLE.NUMBER`. A standby also has the directory `.standby/STANDBY`, with marks.
-//! When a copy ends, its last snapshot becomes the kept content of its volumes. A promotion adopts that.
+//! When a copy ends, its last snapshot becomes the retained content of its volumes. A promotion adopts that.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -17,7 +17,7 @@ use skep_proto::v1::MovedVolume;
 use skep_runtime::btrfs::{self, SnapshotMode};
 
 use super::Volumes;
-use super::moves::{CONTENT, FROZEN, IncomingVolume, KEPT, create_private, discard, entries, failed};
+use super::moves::{CONTENT, FROZEN, IncomingVolume, RETAINED, create_private, discard, entries, failed};
 use super::subvolumes::subvolume_at;
 use crate::error::{Error, Result};
 
@@ -27,7 +27,7 @@ const CONTENT_TIME: &str = "content";
 /// The standby grants no lease.
 const REVOKED: &str = "revoked";
 
-/// The role of the owner's snapshots: the one that the standby has, and the one that it gets.
+/// The role of the primary's snapshots: the one that the standby has, and the one that it gets.
 const SENT: &str = "sent";
 /// The role of the standby's snapshot after its last complete pass.
 const COMPLETE: &str = "complete";
@@ -78,17 +78,18 @@ pub struct StandbyStore {
 }
 
 impl StandbyStore {
-    /// The owner takes a snapshot of some volumes. Returns the snapshot `base`, if it still has that, and the new one.
-    /// They are the same if nothing has changed.
+    /// The primary takes a snapshot of some volumes. Returns the snapshot `base`, if it still has that, and the new
+    /// one. They are the same if nothing has changed.
     ///
     /// # Errors
     /// The volumes are not the expected data in one subvolume, or the disk is full or fails.
     pub fn take_snapshot(&self, names: &[String], base: u64) -> io::Result<(Option<VolumeSnapshot>, VolumeSnapshot)> {
         let (volumes, pool) = (&self.volumes, &self.volumes.0.pool);
         let base = Some(self.snapshot(SENT, base)).filter(|base| base.path.exists());
-        // Other or older data must never replace the copy. A common snapshot proves the same as a manager's stamp.
+        // Other or older data must never replace the copy. A common snapshot proves the same as a manager's data
+        // version.
         let is_expected = |name: &String| match (volumes.confirmed_claim(name), volumes.find(name)) {
-            (Some(claim), Ok(record)) => claim.named && admits(&claim, record.stamp),
+            (Some(claim), Ok(record)) => claim.named && admits(&claim, record.data_version),
             _ => base.is_some(),
         };
         let subvolume_of =
@@ -129,7 +130,7 @@ impl StandbyStore {
 
     /// The number of the standby's complete copy, and a time before which that has all writes.
     pub fn complete_copy(&self) -> Option<(u64, SystemTime)> {
-        let number = self.numbers().ok()?.into_iter().filter(|(role, _)| role == COMPLETE).map(|it| it.1).max()?;
+        let number = self.numbers().ok()?.into_iter().filter(|(role, _)| role == COMPLETE).map(|snapshot| snapshot.1).max()?;
         Some((number, fs::metadata(self.mark(CONTENT_TIME)).and_then(|mark| mark.modified()).ok()?))
     }
 
@@ -204,7 +205,7 @@ impl StandbyStore {
         Ok(())
     }
 
-    /// Makes the complete copy the kept content of its volumes.
+    /// Makes the complete copy the retained content of its volumes.
     fn keep(&self) -> io::Result<()> {
         let (volumes, subvolume) = (&self.volumes, self.volumes.0.pool.path(&self.id));
         let _pool = volumes.0.pool.lock()?;
@@ -217,10 +218,10 @@ impl StandbyStore {
             rustix::fs::syncfs(File::open(&subvolume)?)?;
         }
         for (name, _) in entries(&subvolume) {
-            let kept = volumes.0.dir.join(KEPT).join(&name);
-            if ![volumes.subvolume_of(&name), subvolume_at(&kept)].contains(&Some(self.id.clone())) {
-                discard(&kept)?;
-                volumes.link(&self.id, &name, &kept)?;
+            let retained = volumes.0.dir.join(RETAINED).join(&name);
+            if ![volumes.subvolume_of(&name), subvolume_at(&retained)].contains(&Some(self.id.clone())) {
+                discard(&retained)?;
+                volumes.link(&self.id, &name, &retained)?;
             }
         }
         Ok(())

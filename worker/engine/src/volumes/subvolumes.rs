@@ -12,7 +12,7 @@ use skep_proto::v1::{LocalVolume, Mount};
 use skep_runtime::btrfs;
 use tokio::task::spawn_blocking;
 
-use super::moves::{COPY_DIRECTORIES, FROZEN, KEPT, create_private, failed};
+use super::moves::{COPY_DIRECTORIES, FROZEN, RETAINED, create_private, failed};
 use super::pool::POOL;
 use super::{Volumes, missing, wanted};
 use crate::error::{Error, Result};
@@ -123,22 +123,22 @@ impl Volumes {
         skep_tree::remove(path)
     }
 
-    /// Gives a volume or its kept content another name, because another copy takes over. It may have writes which that
-    /// one lacks, so only a user removes it.
+    /// Gives a volume or its retained content another name, because another copy takes over. It may have writes which
+    /// that one lacks, so only a user removes it.
     ///
     /// # Errors
     /// A container has it open, or the disk fails.
     pub fn displace(&self, name: &str) -> Result<()> {
-        let is_kept = !self.is_present(name) && self.is_kept(name);
+        let is_retained = !self.is_present(name) && self.has_retained_copy(name);
         let mut table = self.0.table.lock();
         if table.running.values().any(|names| names.contains(name)) {
             return Err(Error::Conflict(format!("another volume {name} is in use on this node")));
         }
         let (LocalVolume { created_ns, mut labels, options, .. }, directory) = match table.volumes.get(name) {
-            _ if is_kept => {
-                let kept = self.0.dir.join(KEPT).join(name);
-                file::remove_durably(&kept.join(FROZEN)).map_err(failed(name, "renamed"))?;
-                (LocalVolume { created_ns: unix_ns(SystemTime::now()), ..LocalVolume::default() }, kept)
+            _ if is_retained => {
+                let retained = self.0.dir.join(RETAINED).join(name);
+                file::remove_durably(&retained.join(FROZEN)).map_err(failed(name, "renamed"))?;
+                (LocalVolume { created_ns: unix_ns(SystemTime::now()), ..LocalVolume::default() }, retained)
             }
             Some(record) => (LocalVolume::clone(record), self.0.dir.join(name)),
             None => return Err(missing(name)),

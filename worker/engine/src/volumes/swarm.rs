@@ -53,7 +53,7 @@ pub struct VolumeInventory {
     pub removed: Vec<String>,
     /// The copies from before a move, with the time of their content. A copy is left out once the swarm's volume is
     /// back on this node.
-    pub kept: BTreeMap<String, UnixTime>,
+    pub retained: BTreeMap<String, UnixTime>,
     /// The anonymous volumes with data of ended tasks, each with the name of its service.
     pub left: BTreeMap<String, String>,
     /// The volumes of which a failed move has left a copy.
@@ -190,8 +190,8 @@ impl Volumes {
         let free_bytes = File::open(&self.0.dir).ok().and_then(skep_tree::spare_bytes);
         let subvolumes: Vec<_> = records.iter().map(|record| self.subvolume_of(&record.name)).collect();
         let incomplete = self.incomplete();
-        let mut kept = self.kept();
-        kept.retain(|name, _| self.find(name).is_err() || !claims.get(name).is_some_and(|claim| claim.named));
+        let mut retained = self.retained();
+        retained.retain(|name, _| self.find(name).is_err() || !claims.get(name).is_some_and(|claim| claim.named));
         // Read after the directories: a volume that is being removed is already listed here.
         let known = self.0.swarm.known.lock();
         let removed = known.removed.iter().filter(|name| !records.iter().any(|record| record.name == **name));
@@ -202,7 +202,7 @@ impl Volumes {
             backup: known.backups.get(&record.name).copied().unwrap_or_default(),
             record,
         });
-        VolumeInventory { present: present.collect(), removed, kept, left, incomplete, free_bytes }
+        VolumeInventory { present: present.collect(), removed, retained, left, incomplete, free_bytes }
     }
 
     /// Removes the record of a volume whose directory is gone. Its schedule would create an empty one, and back that

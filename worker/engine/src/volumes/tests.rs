@@ -142,39 +142,24 @@ fn paths_without_a_volume_get_one() {
 async fn a_task_starts_on_older_data_only_after_a_restore() {
     let dir = tempfile::tempdir().unwrap();
     let volumes = open(dir.path()).unwrap();
-    let stamp = volumes.insert(volume("data")).unwrap().0.stamp.map(|own| VolumeStamp { generation: 5, ..own });
-    let claim = v1::VolumeClaim { has_data: true, stamp, ..v1::VolumeClaim::default() };
+    let data_version = volumes.insert(volume("data")).unwrap().0.data_version.map(|own| DataVersion { generation: 5, ..own });
+    let claim = v1::VolumeClaim { has_data: true, data_version, ..v1::VolumeClaim::default() };
     volumes.set_claims(Some([("data".to_owned(), claim)].into()));
     volumes.confirm_claims(true);
     let mount = v1::Mount { r#type: MountType::Volume.into(), source: "data".into(), ..v1::Mount::default() };
     assert!(volumes.create_for_task("c1", "db", vec![mount.clone()]).await.is_err());
     volumes.content("data").await.unwrap().replace(true, || Ok(()), |_| Ok(())).unwrap();
     volumes.create_for_task("c2", "db", vec![mount]).await.unwrap();
-    assert_eq!(open(dir.path()).unwrap().find("data").unwrap().stamp.unwrap().generation, 6);
-}
-
-#[test]
-fn the_anonymous_volumes_of_a_stack_leave_room_for_others() {
-    let taken: Vec<_> = (0..MAX_VOLUMES / 5)
-        .map(|number| {
-            let mut mounts = all_mounts("c1", &v1::ContainerSpec::default(), [&format!("/{number}")]);
-            mark_for_task("c1", Some("db"), Some("shop"), &mut mounts);
-            let NewVolume { name, labels, .. } = wanted(&mounts[0]);
-            Arc::new(LocalVolume { name, labels, ..LocalVolume::default() })
-        })
-        .collect();
-    assert!(anonymous::require_share("shop", taken[1..].iter()).is_ok());
-    assert!(anonymous::require_share("shop", taken.iter()).is_err());
-    assert!(anonymous::require_share("bank", taken.iter()).is_ok());
+    assert_eq!(open(dir.path()).unwrap().find("data").unwrap().data_version.unwrap().generation, 6);
 }
 
 #[tokio::test]
 async fn an_anonymous_volume_with_data_outlives_its_task() {
-    for (content, is_transient, left) in [("rows", false, 1), ("", false, 0), ("rows", true, 0)] {
+    for (content, service, left) in [("rows", Some("db"), 1), ("", Some("db"), 0), ("rows", None, 0)] {
         let dir = tempfile::tempdir().unwrap();
         let volumes = open(dir.path()).unwrap();
         let mut mounts = all_mounts("c1", &v1::ContainerSpec::default(), [&"/data".to_owned()]);
-        mark_for_task("c1", Some("db"), is_transient.then_some("shop"), &mut mounts);
+        mark_for_task("c1", service, &mut mounts);
         volumes.create_for_task("c1", "db", mounts).await.unwrap();
         let record = volumes.list().remove(0);
         std::fs::write(volumes.mountpoint(&record.name).join("file"), content).unwrap();
@@ -188,16 +173,16 @@ async fn an_anonymous_volume_with_data_outlives_its_task() {
 fn a_volume_is_outdated_if_the_managers_expect_other_data() {
     let dir = tempfile::tempdir().unwrap();
     let volumes = open(dir.path()).unwrap();
-    let own = volumes.insert(volume("data")).unwrap().0.stamp.unwrap();
-    for (stamp, superseded, expected) in [
+    let own = volumes.insert(volume("data")).unwrap().0.data_version.unwrap();
+    for (data_version, superseded, expected) in [
         (None, false, false),
         (Some(own), false, false),
-        (Some(VolumeStamp { generation: own.generation + 1, ..own }), false, true),
-        (Some(VolumeStamp { identity: !own.identity, ..own }), false, true),
+        (Some(DataVersion { generation: own.generation + 1, ..own }), false, true),
+        (Some(DataVersion { identity: !own.identity, ..own }), false, true),
         (None, true, true),
     ] {
-        let claim = v1::VolumeClaim { stamp, superseded, ..v1::VolumeClaim::default() };
+        let claim = v1::VolumeClaim { data_version, superseded, ..v1::VolumeClaim::default() };
         volumes.set_claims(Some([("data".to_owned(), claim)].into()));
-        assert_eq!(volumes.is_outdated("data"), expected, "{stamp:?}");
+        assert_eq!(volumes.is_outdated("data"), expected, "{data_version:?}");
     }
 }

@@ -114,7 +114,7 @@ impl Store {
     pub fn damaged_images(&self) -> Result<Vec<Image>> {
         let mut ids = self.ids()?;
         ids.retain(|id| {
-            self.record(id).is_ok_and(|record| record.layers.iter().any(|it| !self.blobs.contains(&it.blob.digest)))
+            self.record(id).is_ok_and(|record| record.layers.iter().any(|layer| !self.blobs.contains(&layer.blob.digest)))
         });
         ids.sort_by(|a, b| a.as_str().cmp(b.as_str()));
         // An image that was removed meanwhile is not found.

@@ -1,8 +1,9 @@
 //! The logs that a node keeps of its services, also when their tasks are gone.
 //!
-//! A log file of a task moves to `SERVICE/TASK/` when the shim rotates it out, or when the container is removed; to
-//! `SERVICE.STACK/TASK/` if the services of its stack have to share their space. [`KeptLogs::compress_and_expire`] does
-//! the rest. The modification time of a file is that of its last line. An empty file named `removed` has the time of
+//! A log file of a task moves to `SERVICE/TASK/` when the shim rotates it out, or when the container is removed.
+//! [`KeptLogs::compress_and_expire`] does the rest.
+//!
+//! The modification time of a file is that of its last line. An empty file named `removed` has the time of
 //! the newest line that is gone: that of a service for lack of space, and that at the top for its age. Nothing else is
 //! stored, so a crash leaves nothing to repair.
 
@@ -12,6 +13,8 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
+
+use skep_tree::{DiskUsage, Supply, Threshold};
 
 use crate::log_files::{COMPRESSED, existing};
 use crate::spec::valid_id;
@@ -42,9 +45,15 @@ impl Default for LogRetention {
 }
 
 impl LogRetention {
-    /// The bytes for all logs. On a disk that fills up, they leave as much space free as they take.
-    fn limit(self, total: u64, free: u64, kept: u64) -> u64 {
-        (total / 100 * u64::from(self.percent)).min(free.saturating_add(kept) / 2)
+    /// The bytes for all logs, which now have `bytes` in `files`. On a disk that fills up, they leave as many bytes and
+    /// inodes free as they take, besides the node's reserve. So they are gone when only the reserve is left.
+    fn limit(self, disk: &DiskUsage, bytes: u64, files: u64) -> u64 {
+        let half_of_spare =
+            |supply: Supply, reserve: Threshold, own: u64| supply.free.saturating_add(own).saturating_sub(reserve.of(supply)) / 2;
+        let share = disk.bytes.total / 100 * u64::from(self.percent);
+        let limit = share.min(half_of_spare(disk.bytes, Threshold::RESERVE_BYTES, bytes));
+        let most_files = half_of_spare(disk.inodes, Threshold::RESERVE_INODES, files);
+        if disk.inodes.total == 0 || files <= most_files { limit } else { limit.min(bytes / files * most_files) }
     }
 }
 
@@ -85,12 +94,9 @@ impl KeptLogs {
     /// The modification time of a file comes from a coarser clock, so its last line may be later by this much.
     pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 
-    /// The directory for a task's files. The services of `stack` get as much space together as a service without one.
-    /// `None`: an id is not valid.
-    pub fn of_task(&self, stack: Option<&str>, service_id: &str, task_id: &str) -> Option<PathBuf> {
-        let service =
-            stack.filter(|name| valid_id(name)).map_or(service_id.to_owned(), |it| format!("{service_id}.{it}"));
-        (valid_id(service_id) && valid_id(task_id)).then(|| self.0.join(service).join(task_id))
+    /// The directory for a task's files. `None`: an id is not valid.
+    pub fn of_task(&self, service_id: &str, task_id: &str) -> Option<PathBuf> {
+        (valid_id(service_id) && valid_id(task_id)).then(|| self.0.join(service_id).join(task_id))
     }
 
     /// The tasks of a service that have files, in the order of their last lines.
@@ -113,11 +119,6 @@ impl KeptLogs {
         Ok(marked.iter().chain([&self.0]).filter_map(|directory| modified(&directory.join(REMOVED))).max())
     }
 
-    /// The bytes in a task's directory that wait for compression.
-    pub fn waiting_bytes(directory: &Path) -> io::Result<u64> {
-        Ok(files_in(directory)?.iter().filter(|file| file.is_plain()).map(|file| file.bytes).sum())
-    }
-
     /// Records that lines of a task could not be moved to its directory.
     pub(crate) fn mark_lost(directory: &Path) -> io::Result<()> {
         let service = directory.parent().unwrap_or(directory);
@@ -125,7 +126,7 @@ impl KeptLogs {
         mark_removed(service, SystemTime::now())
     }
 
-    /// A service has two directories after tokens were given its stack.
+    /// Earlier versions named the directory `SERVICE.STACK` in a restricted stack, so a service can have two.
     fn of_service(&self, service_id: &str) -> io::Result<Vec<PathBuf>> {
         let mut found = directories(&self.0)?;
         found.retain(|directory| directory.file_prefix().is_some_and(|name| name == service_id));
@@ -160,9 +161,9 @@ impl KeptLogs {
 
     /// Goes on after an error, and returns the first one.
     fn expire(&self, retention: LogRetention, mut services: Services) -> io::Result<()> {
-        let disk = rustix::fs::statvfs(&self.0)?;
-        let kept = services.values().flatten().map(|file| file.bytes).sum();
-        let limit = retention.limit(disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize, kept);
+        let files = || services.values().flatten();
+        let (bytes, count) = (files().map(|file| file.bytes).sum::<u64>(), files().count() as u64);
+        let limit = retention.limit(&DiskUsage::of(&self.0)?, bytes, count);
         let oldest = SystemTime::now().checked_sub(retention.age).unwrap_or(SystemTime::UNIX_EPOCH);
         let mut result = Ok(());
         for (service, file, expiry) in expired(&mut services, oldest, limit) {
@@ -216,27 +217,22 @@ impl KeptFile {
     }
 }
 
-/// Takes the files that have to be removed out of `services`. The largest service of the largest stack loses files
-/// first, so that a flood of lines does not displace the logs of others. Pure.
+/// Takes the files that have to be removed out of `services`. The largest service loses files first, so that a
+/// flood of lines does not displace the logs of others. Pure.
 fn expired(services: &mut Services, oldest: SystemTime, limit: u64) -> Vec<(PathBuf, KeptFile, Expiry)> {
     let cost = |file: &KeptFile| file.bytes.max(limit / MAX_FILES).max(1);
-    let (mut found, mut stacks) = (Vec::new(), BTreeMap::<_, (u64, BinaryHeap<_>)>::new());
+    let (mut found, mut sizes) = (Vec::new(), BinaryHeap::new());
     for (service, files) in services.iter_mut() {
         let old = files.partition_point(|file| file.modified < oldest);
         found.extend(files.drain(..old).map(|file| (service.clone(), file, Expiry::Age)));
-        let name = service.file_name().unwrap_or_default().to_string_lossy();
-        let (stack, size) = (name.find('.').map_or(&*name, |dot| &name[dot..]), files.iter().map(cost).sum::<u64>());
-        let (stack_size, sizes) = stacks.entry(stack.to_owned()).or_default();
-        *stack_size += size;
-        sizes.push((size, service.clone()));
+        sizes.push((files.iter().map(cost).sum::<u64>(), service.clone()));
     }
-    let mut total: u64 = stacks.values().map(|(size, _)| size).sum();
+    let mut total: u64 = sizes.iter().map(|(size, _)| size).sum();
     while total > limit
-        && let Some((stack_size, sizes)) = stacks.values_mut().max_by_key(|(size, _)| *size)
         && let Some((size, service)) = sizes.pop()
         && let Some(file) = services.get_mut(&service).and_then(VecDeque::pop_front)
     {
-        (total, *stack_size) = (total - cost(&file), *stack_size - cost(&file));
+        total -= cost(&file);
         sizes.push((size - cost(&file), service.clone()));
         found.push((service, file, Expiry::Space));
     }
@@ -246,7 +242,7 @@ fn expired(services: &mut Services, oldest: SystemTime, limit: u64) -> Vec<(Path
 /// An administrator may have put files beside them.
 fn directories(parent: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = existing(fs::read_dir(parent))?.into_iter().flatten().flatten();
-    Ok(entries.filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir())).map(|entry| entry.path()).collect())
+    Ok(entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect())
 }
 
 fn files_in(directory: &Path) -> io::Result<Vec<KeptFile>> {

@@ -1,14 +1,11 @@
-//! A position in the files of a log, from which the selected lines are read. All calls block.
+//! A position in the files of a log, from which the selected lines are read. Each call reads one piece.
 
 use std::io::{self, BufRead, Read as _};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use jiff::Timestamp;
 
 use super::records::parse;
 use super::{LineGrouping, LinePattern, LogLine, Stream};
-use crate::kept_logs::KeptLogs;
 use crate::log_files::{LogFile, LogFiles};
 
 /// The most bytes that are read at once.
@@ -28,8 +25,14 @@ pub(super) struct Selection {
     pub(super) pattern: Option<LinePattern>,
     pub(super) follow: bool,
     pub(super) grouping: LineGrouping,
-    /// The reader is gone. To find a tail may take minutes.
-    pub(super) is_cancelled: Arc<AtomicBool>,
+}
+
+impl Selection {
+    /// Whether the tail counts only selected lines. Docker takes the tail first and then applies `until`. In kept logs,
+    /// the tail counts the lines before it.
+    fn tail_counts_selected(&self, files: &LogFiles) -> bool {
+        self.pattern.is_some() || (files.kept.is_some() && self.until.is_some())
+    }
 }
 
 pub(super) struct Cursor {
@@ -47,70 +50,22 @@ pub(super) struct Cursor {
     at: u64,
     /// The selected lines that still come before the tail.
     skip: usize,
+    /// The same for a tail that counts all records.
+    skip_records: usize,
     /// The kept file before this one is gone, and nothing was read yet.
-    lacks_start: bool,
+    pub(super) lacks_start: bool,
     /// The time of the last line that was read. A notice gets it, so that the times stay in order.
     time: Option<Timestamp>,
 }
 
 impl Cursor {
-    /// Opens the log at its first selected line; `None`: there is no log yet. Unless the selection follows the log,
-    /// reading ends at its current end.
-    pub(super) fn open(files: &LogFiles, selection: &Selection) -> io::Result<Option<Self>> {
-        let all = files.numbers()?;
-        let Some((last, earlier)) = all.split_last() else { return Ok(None) };
-        let size = files.open(*last)?.filter(|it| !it.is_compressed).map(|it| it.file.metadata()).transpose()?;
-        let end = (!selection.follow).then_some((*last, size.map_or(u64::MAX, |it| it.len())));
-        let is_too_old = |number: &u64| {
-            let modified = files.open(*number).ok().flatten().and_then(|it| it.file.metadata().ok()?.modified().ok());
-            let last_line = modified.and_then(|at| Timestamp::try_from(at + KeptLogs::CLOCK_TOLERANCE).ok());
-            last_line.is_some_and(|at| selection.since > Some(at))
-        };
-        let mut numbers = &all[earlier.iter().take_while(|number| is_too_old(number)).count()..];
-        let open = |number, end| Self::at_start(files, selection, number, end);
-        // Docker takes the tail first and then applies `until`. In kept logs, the tail counts the lines before it.
-        let counts_selected = selection.pattern.is_some() || (files.kept.is_some() && selection.until.is_some());
-        let (mut skip, mut is_at_start) = (0, true);
-        if let Some(mut left) = selection.tail {
-            for (at, number) in numbers.iter().enumerate().rev() {
-                let end = end.filter(|(last, _)| last == number).unwrap_or((*number, u64::MAX));
-                let Some(file) = open(*number, Some(end))? else { continue };
-                let lines = if counts_selected { file.count_selected()? } else { file.count_records() };
-                if lines >= left {
-                    (numbers, skip, is_at_start) = (&numbers[at..], lines - left, false);
-                    break;
-                }
-                left -= lines;
-            }
-        }
-        for number in numbers {
-            let Some(mut cursor) = open(*number, end)? else {
-                // The file was removed meanwhile.
-                skip = 0;
-                continue;
-            };
-            cursor.lacks_start = files.kept.is_some() && *number > 1 && !all.contains(&(number - 1)) && is_at_start;
-            if counts_selected {
-                cursor.skip = skip;
-            } else {
-                for _ in 0..skip {
-                    cursor.at += cursor.records.skip_until(b'\n')? as u64;
-                }
-            }
-            return Ok(Some(cursor));
-        }
-        Ok(None)
-    }
-
-    fn at_start(
+    /// Opens a file of the log; `None`: it was removed.
+    pub(super) fn at_start(
         files: &LogFiles,
         selection: &Selection,
         number: u64,
         end: Option<(u64, u64)>,
     ) -> io::Result<Option<Self>> {
-        if selection.is_cancelled.load(Ordering::Relaxed) {
-            return Err(io::ErrorKind::Interrupted.into());
-        }
         let Some(file) = files.open(number)? else { return Ok(None) };
         let (files, selection, is_compressed) = (files.clone(), selection.clone(), file.is_compressed);
         let (records, rest) = (file.records()?, Vec::new());
@@ -124,27 +79,33 @@ impl Cursor {
             end,
             at: 0,
             skip: 0,
+            skip_records: 0,
             lacks_start: false,
             time: None,
         }))
     }
 
-    fn count_selected(mut self) -> io::Result<usize> {
-        let (mut lines, mut count) = (Vec::new(), 0);
-        while !self.selection.is_cancelled.load(Ordering::Relaxed) && self.read(&mut lines)? {
-            count += lines.drain(..).count();
+    /// Leaves out the first lines, as [`Cursor::count_piece`] counts them.
+    pub(super) fn skip(&mut self, lines: usize) {
+        if self.selection.tail_counts_selected(&self.files) {
+            self.skip = lines;
+        } else {
+            self.skip_records = lines;
         }
-        Ok(count)
     }
 
-    /// Counts up to an error, which the reader meets again.
-    fn count_records(self) -> usize {
-        let mut records = self.records.take(self.end.map_or(u64::MAX, |(_, size)| size));
-        let (mut buffer, mut lines) = (vec![0; CHUNK], 0);
-        while let Ok(count @ 1..) = records.read(&mut buffer) {
-            lines += memchr::memchr_iter(b'\n', &buffer[..count]).count();
+    /// Counts the lines of the next piece for a tail. `None` at the end of the file.
+    pub(super) fn count_piece(&mut self) -> io::Result<Option<usize>> {
+        if self.selection.tail_counts_selected(&self.files) {
+            let mut lines = Vec::new();
+            return Ok(self.read(&mut lines)?.then_some(lines.len()));
         }
-        lines
+        let left = self.end.map_or(u64::MAX, |(_, size)| size.saturating_sub(self.at));
+        self.rest.resize(CHUNK, 0);
+        // Counts up to an error, which the reader meets again.
+        let Ok(count @ 1..) = (&mut self.records).take(left).read(&mut self.rest) else { return Ok(None) };
+        self.at += count as u64;
+        Ok(Some(memchr::memchr_iter(b'\n', &self.rest[..count]).count()))
     }
 
     /// Whether [`Cursor::read`] takes little time, because the file is in the page cache and nothing is searched.
@@ -215,6 +176,7 @@ impl Cursor {
         if count == 0 {
             return Ok(false);
         }
+        self.drop_skipped_records();
         if let Some(end) = memchr::memrchr(b'\n', &self.rest) {
             self.select(end + 1, out);
             self.rest.drain(..=end);
@@ -222,6 +184,14 @@ impl Cursor {
             self.rest.clear();
         }
         Ok(true)
+    }
+
+    fn drop_skipped_records(&mut self) {
+        let ends = memchr::memchr_iter(b'\n', &self.rest).take(self.skip_records);
+        if let Some((last, end)) = ends.enumerate().last() {
+            self.skip_records -= last + 1;
+            self.rest.drain(..=end);
+        }
     }
 
     /// Adds the selected lines among the first `bytes` of `rest`.

@@ -137,7 +137,7 @@ impl FenceProcesses {
     /// The calling process has one thread.
     pub(super) unsafe fn clone_within(&self, flags: u64) -> io::Result<Option<(i32, OwnedFd)>> {
         let own = fs::File::open("/proc/self/ns/pid")?;
-        let enter = |it: &fs::File| move_into_link_name_space(it.as_fd(), Some(LinkNameSpaceType::ProcessID));
+        let enter = |namespace: &fs::File| move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::ProcessID));
         enter(&self.namespace)?;
         // SAFETY: the caller has one thread. The helper shares its descriptors, and closes none.
         let Some((_, helper)) = unsafe { clone(libc::CLONE_FILES.unsigned_abs().into()) }? else {

@@ -3,7 +3,7 @@
 
 use prost::Message as _;
 use skep_proto::v1::{
-    Assignment, ContainerSpec, FloatingAddress, Mount, NetworkChange, NetworkPeer, NodeAssignment, RestartPolicy,
+    Assignment, ContainerSpec, FloatingIp, Mount, NetworkChange, NetworkPeer, NodeAssignment, RestartPolicy,
     RouterSettings, Secret, SecretReference, ServiceEndpoint, TaskNetwork, TaskSpec,
 };
 
@@ -62,7 +62,7 @@ fn only_running_tasks_and_allowed_secrets_are_stored() {
         let change =
             to_store(&current, keeps_secrets, |id| (id.as_str() == "failed").then(|| status(TaskState::Failed)));
         let stored = Assignments::default().take(change).unwrap();
-        assert_eq!(stored.tasks().map(|it| it.task.as_ref().unwrap().id.as_str()).collect::<Vec<_>>(), ["running"]);
+        assert_eq!(stored.tasks().map(|assigned| assigned.task.as_ref().unwrap().id.as_str()).collect::<Vec<_>>(), ["running"]);
         assert_eq!(stored.kinds().any(|kind| matches!(kind, Kind::Secret(_))), keeps_secrets);
     }
 }
@@ -138,10 +138,10 @@ fn a_node_confirms_only_tasks_that_the_caller_can_reach() {
 
 #[test]
 fn a_node_that_is_shut_out_stops_its_tasks_and_serves_nobody() {
-    let (router, floating) = (Some(RouterSettings::default()), Some(FloatingAddress::default()));
+    let (router, floating) = (Some(RouterSettings::default()), Some(FloatingIp::default()));
     let node = Kind::Node(NodeAssignment { router, floating, ..Default::default() });
     let stopped = to_stop(&assignments(vec![node, task("t", |_, _| ())], vec![endpoint("own", "t", true)]));
-    let states: Vec<_> = stopped.tasks().map(|it| it.task.as_ref().unwrap().desired_state()).collect();
+    let states: Vec<_> = stopped.tasks().map(|assigned| assigned.task.as_ref().unwrap().desired_state()).collect();
     assert_eq!(states, [TaskState::Shutdown]);
     assert!(stopped.router().is_none() && stopped.floating().is_none() && endpoints(&stopped).is_empty());
 }

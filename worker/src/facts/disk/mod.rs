@@ -2,8 +2,12 @@
 //!
 //! A call to a disk that hangs never returns and can't be interrupted. So each measurement has a thread of its own, and
 //! a disk gets no further one while the last has not returned. A measurement writes nothing.
+//!
+//! While the data directory is short of bytes or inodes, its fault also names the [`consumers`].
 
+mod consumers;
 mod level;
+mod scan;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,11 +16,13 @@ use std::time::Duration;
 use futures::future::join_all;
 use rustix::fs::{Mode, OFlags, StatVfsMountFlags};
 use rustix::io::Errno;
-use skep_engine::Volumes;
+use skep_engine::{Engine, Volumes};
 use skep_proto::v1::{DiskFault, DiskState};
+use skep_tree::DiskUsage;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use level::{DiskUsage, Supply};
+use consumers::Unit;
+use scan::Scanner;
 
 /// How long a round waits for a measurement.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,6 +39,7 @@ pub(super) struct Disks {
     /// A file in the data directory.
     probe_file: PathBuf,
     data: WatchedDisk,
+    scanner: Scanner,
     /// The volumes that containers have, by name.
     volumes: BTreeMap<String, WatchedVolume>,
 }
@@ -62,15 +69,15 @@ struct Measurement {
 
 impl Disks {
     pub(super) fn new(probe_file: PathBuf) -> Self {
-        Self { probe_file, data: WatchedDisk::default(), volumes: BTreeMap::new() }
+        Self { probe_file, data: WatchedDisk::default(), scanner: Scanner::default(), volumes: BTreeMap::new() }
     }
 
     /// Makes one round, and returns the faults.
-    pub(super) async fn check(&mut self, volumes: &Volumes) -> Vec<DiskFault> {
+    pub(super) async fn check(&mut self, engine: &Engine) -> Vec<DiskFault> {
         let file = self.probe_file.clone();
         self.data.check("", move || measure_data(&file)).await;
         if let Some(data_device) = self.data.device {
-            self.follow(volumes);
+            self.follow(engine.volumes());
             let is_due = |(_, volume): &(&String, &mut WatchedVolume)| {
                 volume.is_mounted_on_demand || volume.disk.device != Some(data_device)
             };
@@ -81,8 +88,13 @@ impl Disks {
             }
             join_all(checks).await;
         }
+        let mut of_data = self.data.fault.clone();
+        let consumers = self.scanner.poll(engine, of_data.as_ref().and_then(Unit::under_pressure)).await;
+        if let Some(fault) = &mut of_data {
+            fault.consumers = consumers;
+        }
         let of_volumes = self.volumes.values().filter_map(|volume| volume.disk.fault.clone()).take(MAX_VOLUMES);
-        self.data.fault.clone().into_iter().chain(of_volumes).collect()
+        of_data.into_iter().chain(of_volumes).collect()
     }
 
     /// Whether all disks answer in time and take writes.
@@ -181,12 +193,7 @@ fn begin_write(directory: &Path) -> Result<(), Errno> {
 /// `None`: the file system is mounted read-only, so it needs no free space.
 fn usage(path: &Path) -> Result<Option<DiskUsage>, Errno> {
     let found = rustix::fs::statvfs(path)?;
-    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-    Ok((!found.f_flag.contains(StatVfsMountFlags::RDONLY)).then(|| DiskUsage {
-        bytes: Supply { free: bytes(found.f_bavail), total: bytes(found.f_blocks) },
-        free_for_root: bytes(found.f_bfree),
-        inodes: Supply { free: found.f_ffree, total: found.f_files },
-    }))
+    Ok((!found.f_flag.contains(StatVfsMountFlags::RDONLY)).then(|| DiskUsage::from(&found)))
 }
 
 #[cfg(test)]

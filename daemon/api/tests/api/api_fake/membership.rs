@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use skep_api::ApiError;
-use skep_api::facilities::*;
+use skep_api::backends::*;
 use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1;
 
@@ -24,7 +24,7 @@ impl Cluster for Membership {
         Box::pin(async {})
     }
 
-    fn changes(&self) -> skep_api::facilities::BoxStream<()> {
+    fn changes(&self) -> skep_api::backends::BoxStream<()> {
         Box::pin(futures::stream::pending())
     }
 
@@ -143,7 +143,7 @@ impl Cluster for Membership {
         unsupported()
     }
 
-    fn survey_nodes(&self, _: v1::FindPortOwnersRequest) -> BoxFuture<'_, Vec<skep_api::facilities::NodeSurvey>> {
+    fn survey_nodes(&self, _: v1::FindPortOwnersRequest) -> BoxFuture<'_, Vec<skep_api::backends::NodeSurvey>> {
         Box::pin(async { Default::default() })
     }
 

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use futures::StreamExt;
-use skep_api::facilities::*;
+use skep_api::backends::*;
 use skep_api::{Api, EventHub, Swarm, follow_cluster, routes};
 use skep_proto::v1::{self, control_server};
 use tokio::sync::broadcast;

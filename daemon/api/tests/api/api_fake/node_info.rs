@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 use skep_api::ApiError;
-use skep_api::facilities::*;
+use skep_api::backends::*;
 use skep_proto::id::{NodeId, OwnedServiceId, OwnedTaskId, TaskId};
 use skep_proto::v1;
 

@@ -44,16 +44,16 @@ pub(super) fn shares<'a>(state: &'a State, kind: QuotaKind, is_selected: &dyn Fn
     };
     let current = |current| Share { current, former: 0 };
     let bytes = |object: &dyn Message| if kind == QuotaKind::Bytes { blocks(object.encoded_len() as u64) } else { 0 };
-    for service in state.services().filter(|it| it.attached_container().is_none()) {
+    for service in state.services().filter(|service| service.attached_container().is_none()) {
         let stack = service.spec().annotations().stack();
         add(stack, ObjectKind::Service, service.name(), &|| of_service(state, kind, service));
     }
-    for planned in state.deploying_revisions().flat_map(|part| &part.services).filter(|it| !it.is_leftover) {
+    for planned in state.deploying_revisions().flat_map(|part| &part.services).filter(|service| !service.is_leftover) {
         let stack = planned.spec().annotations().stack();
         add(stack, ObjectKind::Service, planned.name(), &|| current(of_spec(state, kind, planned.spec())));
     }
-    let planned = state.deploying_revisions().flat_map(|part| &part.networks).map(|it| it.spec());
-    for spec in state.networks().map(|it| it.spec()).chain(planned) {
+    let planned = state.deploying_revisions().flat_map(|part| &part.networks).map(|network| network.spec());
+    for spec in state.networks().map(|network| network.spec()).chain(planned) {
         let amount = || current(bytes(spec) + u64::from(kind == QuotaKind::Networks));
         add(spec.annotations().stack(), ObjectKind::Network, &spec.annotations().name, &amount);
     }
@@ -69,8 +69,8 @@ pub(super) fn shares<'a>(state: &'a State, kind: QuotaKind, is_selected: &dyn Fn
                 current(VOLUME_BYTES.max(bytes(&**volume)))
             });
         }
-        let planned = state.deploying_revisions().flat_map(|part| &part.services).map(|it| it.spec());
-        for spec in state.services().map(|it| it.spec()).chain(planned) {
+        let planned = state.deploying_revisions().flat_map(|part| &part.services).map(|service| service.spec());
+        for spec in state.services().map(|service| service.spec()).chain(planned) {
             for name in volume_names(spec.task()) {
                 let count = || if name.contains("{{") { most_tasks(state, spec).1 } else { 1 };
                 add(spec.annotations().stack(), ObjectKind::Volume, name, &|| {
@@ -99,7 +99,7 @@ fn of_service(state: &State, kind: QuotaKind, service: &Service) -> Share {
     } else if matches!(kind, QuotaKind::Memory | QuotaKind::Cpus | QuotaKind::Tasks) {
         let wanted = of_task(state, kind, spec.annotations(), spec.task());
         for task in
-            state.tasks_of_service(service.id()).filter(|it| !it.observed().is_terminal() && !is_lost(state, it))
+            state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal() && !is_lost(state, task))
         {
             // A prepared successor runs nothing, and its predecessor counts for the slot.
             if task.is_prepared() && state.task(TaskId::new(&task.replaces().task_id)).is_some_and(|old| old.in_service()) {
@@ -125,7 +125,7 @@ fn of_service(state: &State, kind: QuotaKind, service: &Service) -> Share {
 /// Whether the managers restore the previous specification if an update or a deployment fails.
 fn may_roll_back(state: &State, service: &Service) -> bool {
     let stack = service.spec().annotations().stack().and_then(|name| state.stack(StackId::new(name)));
-    stack.is_some_and(|stack| stack.deploying().is_some_and(|it| it.started_ns <= service.revision_ns))
+    stack.is_some_and(|stack| stack.deploying().is_some_and(|deployment| deployment.started_ns <= service.revision_ns))
         || service.spec().update.is_some_and(|update| update.failure_action() == FailureAction::Rollback)
             && possible_specs(service).count() > 1
 }
@@ -158,7 +158,7 @@ fn of_task(state: &State, kind: QuotaKind, service: &Annotations, task: &TaskSpe
     let limits =
         resources.limits.filter(|_| service.stack().and_then(|stack| explicit_quota(state, stack, kind)).is_some());
     let both = [resources.reservations, limits].into_iter().flatten();
-    both.map(|it| if kind == QuotaKind::Memory { it.memory_bytes } else { it.nano_cpus })
+    both.map(|resources| if kind == QuotaKind::Memory { resources.memory_bytes } else { resources.nano_cpus })
         .max()
         .unwrap_or(0)
         .unsigned_abs()
@@ -170,11 +170,11 @@ fn most_tasks(state: &State, spec: &ServiceSpec) -> (u64, u64) {
         Some(Mode::ReplicatedJob(job)) => (job.max_concurrent, job.total_completions),
         Some(Mode::Global(_) | Mode::GlobalJob(_)) => (state.node_count() as u64, 0),
         Some(Mode::Replicated(_)) | None => {
-            (spec.autoscaling().map(|it| it.range.max()).or(spec.replicas()).unwrap_or(1), 0)
+            (spec.autoscaling().map(|scaling| scaling.range.max()).or(spec.replicas()).unwrap_or(1), 0)
         }
     };
     let schedule = spec.is_job().then(|| ServiceSettings::read(&spec.annotations().labels).schedule).flatten();
-    let runs = if schedule.is_some_and(|it| it.overlap == Overlap::Allow) { MAX_RUNNING as u64 } else { 1 };
+    let runs = if schedule.is_some_and(|schedule| schedule.overlap == Overlap::Allow) { MAX_RUNNING as u64 } else { 1 };
     (running.saturating_mul(runs), running.max(slots).saturating_mul(runs))
 }
 

@@ -121,8 +121,8 @@ impl ExaminedService<'_> {
         if self.service.previous_spec.as_ref().is_some_and(has_worked) {
             return "rollback".to_owned();
         }
-        let good = self.service.history.iter().find(|it| it.spec.as_ref().is_some_and(has_worked));
-        good.map_or_else(|| "history".to_owned(), |it| format!("rollback --to {}", self.service.revision_name(it)))
+        let good = self.service.history.iter().find(|revision| revision.spec.as_ref().is_some_and(has_worked));
+        good.map_or_else(|| "history".to_owned(), |revision| format!("rollback --to {}", self.service.revision_name(revision)))
     }
 
     /// The error of the newest task that has failed after a moment; empty if there is none.
@@ -159,11 +159,11 @@ impl ExaminedService<'_> {
     pub(super) fn overdue_run(&self) -> Option<Finding> {
         let runs = self.service.runs();
         let run = runs.running().last()?;
-        let in_state = |state| runs.runs.iter().filter(move |it| it.state() == state);
-        let skipped = in_state(JobRunState::Skipped).filter(|it| it.due_ns != 0 && it.started_ns > run.started_ns);
-        let skipped: u64 = skipped.map(|it| it.count).sum();
+        let in_state = |state| runs.runs.iter().filter(move |other| other.state() == state);
+        let skipped = in_state(JobRunState::Skipped).filter(|other| other.due_ns != 0 && other.started_ns > run.started_ns);
+        let skipped: u64 = skipped.map(|other| other.count).sum();
         let longest =
-            in_state(JobRunState::Succeeded).map(|it| duration(it.ended_ns.saturating_sub(it.started_ns))).max();
+            in_state(JobRunState::Succeeded).map(|other| duration(other.ended_ns.saturating_sub(other.started_ns))).max();
         let started_at = UnixTime::from_ns(run.started_ns);
         let age = self.now.since(started_at);
         if skipped == 0 || age <= longest.unwrap_or_default() * 2 {

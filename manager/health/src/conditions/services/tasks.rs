@@ -256,7 +256,7 @@ impl ExaminedService<'_> {
             return None;
         }
         let Some((slot, task)) = worst else { return Some(self.starting("").hint(self.command("ps"))) };
-        let (name, delay) = (self.name_of(task), long_delay(task).map(|it| format!(" ({it})")).unwrap_or_default());
+        let (name, delay) = (self.name_of(task), long_delay(task).map(|delay| format!(" ({delay})")).unwrap_or_default());
         let progress = match task.node_id() {
             Some(_) => format!("{name} is {} on {}{delay}", shown_state(task).word(), node_name(self.state, task)),
             None => format!("{name} is {}{delay}", shown_state(task).word()),

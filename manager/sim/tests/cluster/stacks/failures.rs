@@ -11,7 +11,7 @@ use skep_stacks::stack::{StackState, self};
 use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
 use crate::fixtures::{SECOND, attach, constrain, container, published, scale, task, volume};
 
-const CLOSED: &str = "it accepts no connections";
+const CLOSED: &str = "not accepting connections";
 
 /// The node says that a task may get traffic, and has this error. The leader stores that.
 fn report_error(shop: &mut Shop, task: &Task, error: &str) {
@@ -39,23 +39,23 @@ fn each_kind_of_failure_ends_with_its_cause_and_the_last_good_revision() {
     let waits = |condition| after(service("web", "2"), "new", condition);
     let once = |spec: &mut ServiceSpec| task(spec).restart.as_mut().unwrap().set_condition(RestartCondition::None);
     let table = [
-        (vec![service("web", BROKEN)], "service web has failed: task web.1 on host-node"),
+        (vec![service("web", BROKEN)], "service web failed: task web.1 on host-node"),
         (vec![on_failure(service("web", BROKEN), FailureAction::Rollback)], "rolled back by its update policy: task"),
-        (vec![on_failure(service("web", BROKEN), FailureAction::Continue)], "service web fails again and again"),
-        (vec![service("new", BROKEN), service("web", "2")], "service new fails again and again: task new.1"),
-        (vec![service("new", "unhealthy"), waits(Healthy)], "service new fails again and again"),
-        (vec![service("new", "late"), waits(Healthy)], "service new has made no progress for 900 s: task new.1"),
-        (vec![job("new", BROKEN), waits(Completed)], "service new fails again and again"),
-        (vec![with(job("new", BROKEN), once), waits(Completed)], "service new has failed: task new.1"),
-        (vec![job("new", "endless"), waits(Completed)], "service new has made no progress for 21600 s"),
+        (vec![on_failure(service("web", BROKEN), FailureAction::Continue)], "service web is in a crash loop"),
+        (vec![service("new", BROKEN), service("web", "2")], "service new is in a crash loop: task new.1"),
+        (vec![service("new", "unhealthy"), waits(Healthy)], "service new is in a crash loop"),
+        (vec![service("new", "late"), waits(Healthy)], "service new made no progress for 900 s: task new.1"),
+        (vec![job("new", BROKEN), waits(Completed)], "service new is in a crash loop"),
+        (vec![with(job("new", BROKEN), once), waits(Completed)], "service new failed: task new.1"),
+        (vec![job("new", "endless"), waits(Completed)], "service new made no progress for 21600 s"),
         (vec![job("new", "1"), waits(Healthy)], "service web depends on new: service new is not healthy"),
-        (vec![reserving(service("web", "2"), 1, 5)], "service web has no node for any task: web.1"),
+        (vec![reserving(service("web", "2"), 1, 5)], "service web can't be scheduled: web.1"),
     ];
     for (services, cause) in table {
         let mut shop = Shop::new();
         shop.w.image_faults.insert("late".to_owned(), ImageFault::Late);
         shop.w.image_faults.insert("unhealthy".to_owned(), ImageFault::Unhealthy);
-        if cause.contains("no node") {
+        if cause.contains("can't be scheduled") {
             shop.w.start("large", reserving(service("large", "1"), 3, 5).spec.unwrap());
         }
         shop.deploy(with_objects(document([service("web", "1")]), "own", "old"));
@@ -101,7 +101,7 @@ fn tasks_without_a_node_and_failures_of_other_services_are_named_without_a_rollb
     let crowded = request(document([service("cron", "fragile"), reserving(service("web", "2"), 4, 5)]));
     let deployed = shop.run(&crowded);
     let [cron, web] = deployed.problems.as_slice() else { panic!("{deployed:#?}") };
-    assert!(deployed.is_good() && cron.contains("cron fails again") && web.contains("without a node: web."), "{web}");
+    assert!(deployed.is_good() && cron.contains("cron is in a crash loop") && web.contains("unscheduled tasks: web."), "{web}");
     assert_eq!(skep_plan::progress::of(&shop.w.state, &shop.service("web").unwrap()).running, 3);
     let again = shop.send(&crowded).unwrap();
     assert_eq!((again.decision(), again.problems.len()), (DeployDecision::Unchanged, 2), "{again:#?}");
@@ -111,8 +111,8 @@ fn tasks_without_a_node_and_failures_of_other_services_are_named_without_a_rollb
 fn what_users_change_during_a_deployment_is_never_undone_in_silence() {
     type Change = fn(&mut Shop);
     let table: [(Change, DeploymentResult, &str); 4] = [
-        (|shop| shop.w.update(&shop.id("db"), |spec| scale(spec, 2)), Deployed, "it keeps that change"),
-        (|shop| shop.w.update(&shop.id("web"), |spec| scale(spec, 2)), Deployed, "has replaced that change"),
+        (|shop| shop.w.update(&shop.id("db"), |spec| scale(spec, 2)), Deployed, "the change was kept"),
+        (|shop| shop.w.update(&shop.id("web"), |spec| scale(spec, 2)), Deployed, "overwrote that change"),
         (|shop| shop.w.update(&shop.id("db"), |spec| container(spec).image = "3".into()), Replaced, "db was changed"),
         (|shop| shop.w.remove(&shop.id("web")), Replaced, "service web was removed during the deployment"),
     ];
@@ -175,7 +175,7 @@ fn a_service_of_no_stack_that_fails_with_a_new_secret_fails_the_deployment() {
     shop.until(500, |shop| shop.stack().deployments.len() == 4);
     shop.w.image_faults.clear();
     let failed = shop.finish(3);
-    assert!(failed.result() == RolledBack && failed.cause.contains("service other has failed"), "{:#?}", shop.stack());
+    assert!(failed.result() == RolledBack && failed.cause.contains("service other failed"), "{:#?}", shop.stack());
     assert_eq!([shop.secret("web"), shop.secret("other")], ["new"; 2]);
 }
 
@@ -187,7 +187,7 @@ fn an_unchanged_stack_names_a_service_whose_task_is_not_ready() {
     shop.w.image_faults.insert("slow".to_owned(), ImageFault::Late);
     shop.w.fail(shop.tasks("web").first().unwrap());
     (0..4).for_each(|_| shop.turn(500));
-    assert_eq!(shop.send(&same).unwrap().problems, ["service web has only 0 of 1 tasks so far"]);
+    assert_eq!(shop.send(&same).unwrap().problems, ["service web is still starting (0/1 running)"]);
 }
 
 #[test]
@@ -241,13 +241,13 @@ fn a_job_runs_again_only_when_its_last_run_has_ended() {
         shop.send(&request(version("endless"))).unwrap();
         shop.until(500, |shop| !shop.w.ready(&shop.id("migrate")).is_empty());
         let running = shop.w.ready(&shop.id("migrate"));
-        assert!(shop.send(&next).unwrap().notes.concat().contains("job migrate still runs"));
+        assert!(shop.send(&next).unwrap().notes.concat().contains("job migrate is still running"));
         (0..20).for_each(|_| shop.turn(500));
         assert_eq!(shop.w.ready(&shop.id("migrate")), running);
         assert_eq!(shop.image("web"), "endless", "the job has lost what it depends on");
         shop.w.fail(&running[0].id);
         shop.take_steps();
-        assert!(shop.stack().deployments[0].notes.concat().contains("the earlier run of job migrate has failed"));
+        assert!(shop.stack().deployments[0].notes.concat().contains("the previous run of job migrate failed"));
         (0..5).for_each(|_| shop.turn(500));
         shop.w.ready(&running[0].service_id).iter().for_each(|retry| shop.w.end(&retry.id, TaskState::Complete));
         assert!(shop.finish(3).is_good());
@@ -451,7 +451,7 @@ fn a_migration_without_restarts_runs_once_in_each_deployment() {
     });
     for runs in 1..=2 {
         let failed = shop.run(&DeployStackRequest { keeps_failure: true, ..request(document([migration.clone()])) });
-        assert!(failed.result() == Failed && failed.cause.contains("has failed: task migrate.1"), "{failed:#?}");
+        assert!(failed.result() == Failed && failed.cause.contains("failed: task migrate.1"), "{failed:#?}");
         (0..10).for_each(|_| shop.turn(2000));
         assert_eq!(shop.w.tasks(&shop.id("migrate")).len(), runs);
     }

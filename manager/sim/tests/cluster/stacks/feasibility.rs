@@ -50,15 +50,15 @@ fn what_no_suitable_node_can_run_is_refused() {
     let global = |spec: &mut ServiceSpec| spec.mode = Some(service_spec::Mode::Global(Global {}));
     let agent = request(document([with(service("agent", "1"), global)]));
     let table = [
-        (web(|it| reserve(it, 0, 9 << 30)), "tasks can reserve 8192 MiB of memory, not 9216"),
-        (web(|it| reserve(it, 4_500_000_000, 0)), "tasks can reserve 4 CPUs, not 4.5"),
+        (web(|spec| reserve(spec, 0, 9 << 30)), "only 8192 MiB of memory can be reserved, not 9216"),
+        (web(|spec| reserve(spec, 4_500_000_000, 0)), "only 4 CPUs can be reserved, not 4.5"),
         (web(privileged), "on host-node0, host-node1, host-node2, the setting allow-services lacks privileged"),
         (request(encrypted), "network own can't be encrypted"),
         (request(template), "the template of secret own can't be expanded"),
         (surveyed(web(|_| {}), image), "service web: two ports"),
         (surveyed(web(|_| {}), foreign), "the architecture is amd64, and the image is for arm64"),
         (surveyed(web(|_| {}), missing_on(&NODES)), "no node can run its tasks"),
-        (surveyed(web(|it| constrain(it, "node.id==node1")), missing_on(&["node1"])), "on host-node1, device /dev/x"),
+        (surveyed(web(|spec| constrain(spec, "node.id==node1")), missing_on(&["node1"])), "on host-node1, device /dev/x"),
         (
             DeployStackRequest { surveys: [("agent".to_owned(), missing_on(&["node2"]))].into(), ..agent },
             "some of its nodes can't run its tasks: on host-node2",
@@ -77,7 +77,7 @@ fn a_service_that_is_unchanged_or_without_tasks_or_has_one_node_is_accepted() {
     let unchanged = request(document([service("web", "1"), service("other", "1")]));
     for request in [
         surveyed(unchanged, missing_on(&NODES)),
-        surveyed(web(|it| scale(it, 0)), missing_on(&NODES)),
+        surveyed(web(|spec| scale(spec, 0)), missing_on(&NODES)),
         surveyed(web(|_| {}), missing_on(&NODES[1..])),
         // These nodes have not said what they allow.
         web(privileged),

@@ -1,9 +1,8 @@
-//! Quotas of stacks, and the marks of the stacks of tokens.
+//! Quotas of stacks, and the marks of restricted stacks.
 
-use skep_plan::access::{admit, quotas, tokens};
-use skep_plan::conditions::{Observations, of_swarm};
-use skep_proto::formats::WIRE;
 use skep_proto::id::Id;
+use skep_health::conditions::{Observations, of_swarm};
+use skep_admission::access::{admit, quotas, tokens};
 
 use super::rights::{Change, assert_denied, label, limited, rights, web};
 use super::*;
@@ -32,7 +31,7 @@ impl Shop {
         let mut spec = old.spec().clone();
         change(&mut spec);
         self.command(Action::put(
-            skep_plan::validate::service(&self.w.state, spec, Some(&old)).unwrap().update(&old, "ci"),
+            skep_admission::validate::service(&self.w.state, spec, Some(&old)).unwrap().update(&old, "ci"),
         ))
     }
 
@@ -44,40 +43,40 @@ impl Shop {
         self.command(Action::put(Config { id, spec: Some(spec), ..Config::default() }))
     }
 
-    fn is_of_tokens(&self, stack: &str) -> bool {
-        self.w.state.stack_grants(Id::new(stack)).is_some_and(|it| it.of_tokens)
+    fn is_restricted(&self, stack: &str) -> bool {
+        self.w.state.stack_grants(Id::new(stack)).is_some_and(|grants| grants.restricted)
     }
 }
 
 #[test]
 fn the_plan_and_each_command_refuse_what_exceeds_a_default_quota() {
     let cases: [(&str, Change); 9] = [
-        ("--bytes", |it| {
+        ("--bytes", |spec| {
             let mount = |n| Mount {
                 target: format!("/{n}"),
                 ..crate::fixtures::volume(&format!("shop_{n}-{{{{.Task.Slot}}}}"))
             };
-            it.set_replicas(100);
-            container(it).mounts.extend((0..6).map(mount));
+            spec.set_replicas(100);
+            container(spec).mounts.extend((0..6).map(mount));
         }),
-        ("--memory", |it| reserve(it, 1 << 40, 0)),
-        ("--cpus", |it| reserve(it, 0, 1000 * skep_proto::ONE_CPU)),
-        ("--tasks", |it| it.set_replicas(201)),
-        ("--tasks", |it| {
-            label(it, "skep.replicas", "1..201");
-            label(it, "skep.scale-on", "cpu=50");
+        ("--memory", |spec| reserve(spec, 1 << 40, 0)),
+        ("--cpus", |spec| reserve(spec, 0, 1000 * skep_proto::ONE_CPU)),
+        ("--tasks", |spec| spec.set_replicas(201)),
+        ("--tasks", |spec| {
+            label(spec, "skep.replicas", "1..201");
+            label(spec, "skep.scale-on", "cpu=50");
         }),
-        ("--bytes", |it| {
-            it.set_replicas(100);
-            container(it).env.push(format!("A={}", "a".repeat(100_000)));
+        ("--bytes", |spec| {
+            spec.set_replicas(100);
+            container(spec).env.push(format!("A={}", "a".repeat(100_000)));
         }),
-        ("--hosts", |it| label(it, "skep.http", &(0..51).map(|n| format!("{n}.test")).collect::<Vec<_>>().join(","))),
-        ("--grace", |it| container(it).stop_grace_period_ns = Some(1_000_000_000_000_000)),
-        ("--tasks", |it| {
-            it.mode =
+        ("--hosts", |spec| label(spec, "skep.http", &(0..51).map(|n| format!("{n}.test")).collect::<Vec<_>>().join(","))),
+        ("--grace", |spec| container(spec).stop_grace_period_ns = Some(1_000_000_000_000_000)),
+        ("--tasks", |spec| {
+            spec.mode =
                 Some(service_spec::Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 21, total_completions: 21 }));
-            label(it, "skep.schedule", "* * * * *");
-            label(it, "skep.schedule.overlap", "allow");
+            label(spec, "skep.schedule", "* * * * *");
+            label(spec, "skep.schedule.overlap", "allow");
         }),
     ];
     let mut shop = Shop::new();
@@ -88,7 +87,7 @@ fn the_plan_and_each_command_refuse_what_exceeds_a_default_quota() {
         let refusal = shop.command(Action::put(Service { id: "new".to_owned(), spec, ..Service::default() }));
         assert!(refusal.unwrap_err().contains(flag), "{flag}");
     }
-    shop.send(&request(web(|it| it.set_replicas(201)))).expect("no token has changed the stack");
+    shop.send(&request(web(|spec| spec.set_replicas(201)))).expect("no token has changed the stack");
 }
 
 #[test]
@@ -101,16 +100,16 @@ fn more_stacks_do_not_give_a_token_unlimited_bytes() {
 #[test]
 fn a_stack_above_its_quota_is_updated_and_shrinks_but_does_not_grow() {
     let mut shop = Shop::new();
-    shop.deploy(web(|it| it.set_replicas(4)));
+    shop.deploy(web(|spec| spec.set_replicas(4)));
     shop.set_quota(QuotaKind::Tasks, 2);
-    assert_denied(&mut shop, &request(web(|it| it.set_replicas(5))), "would need 5 tasks");
+    assert_denied(&mut shop, &request(web(|spec| spec.set_replicas(5))), "would need 5 tasks");
     shop.set_quota(QuotaKind::Bytes, 1);
-    shop.change_web(|it| container(it).image = "new".into()).unwrap();
-    shop.change_web(|it| it.set_replicas(3)).unwrap();
-    shop.change_web(|it| it.set_replicas(4)).unwrap_err();
+    shop.change_web(|spec| container(spec).image = "new".into()).unwrap();
+    shop.change_web(|spec| spec.set_replicas(3)).unwrap();
+    shop.change_web(|spec| spec.set_replicas(4)).unwrap_err();
     shop.set_quota(QuotaKind::Tasks, quotas::UNLIMITED);
     shop.set_quota(QuotaKind::Bytes, quotas::UNLIMITED);
-    shop.change_web(|it| it.set_replicas(300)).unwrap();
+    shop.change_web(|spec| spec.set_replicas(300)).unwrap();
 }
 
 #[test]
@@ -123,10 +122,10 @@ fn old_tasks_and_deployments_in_progress_count() {
         spec.annotations.as_mut().unwrap().set_stack("shop");
         shop.command(Action::put(Service { id: "other".to_owned(), spec: Some(spec), ..Service::default() }))
     };
-    shop.send(&limited(web(|it| reserve(it, 60 << 20, 0)))).unwrap();
+    shop.send(&limited(web(|spec| reserve(spec, 60 << 20, 0)))).unwrap();
     add_other(&mut shop).expect_err("the deployment will create its service");
     shop.finish(1);
-    shop.change_web(|it| reserve(it, 0, 0)).unwrap();
+    shop.change_web(|spec| reserve(spec, 0, 0)).unwrap();
     add_other(&mut shop).expect_err("the old task runs");
     shop.w.settle();
     add_other(&mut shop).expect_err("the old task stops");
@@ -136,25 +135,17 @@ fn old_tasks_and_deployments_in_progress_count() {
 }
 
 #[test]
-fn a_stack_is_marked_at_an_upgrade_and_stays_so_while_it_has_objects() {
+fn a_stack_stays_marked_while_it_has_objects() {
     let mut shop = Shop::new();
-    shop.w.set_wire_versions(5, 5);
     let token = AccessToken { id: "ci".into(), name: "ci".into(), rights: Some(rights()), ..AccessToken::default() };
     shop.commit(vec![tokens::create(&shop.w.state, token).unwrap()]);
     shop.run(&limited(web(|_| {})));
-    assert!(!shop.is_of_tokens("shop"));
-    let mut node = shop.w.state.nodes().next().unwrap().as_ref().clone();
-    node.spec.get_or_insert_default().set_role(Role::Manager);
-    node.manager.get_or_insert_default().raft_id = 1;
-    shop.commit(vec![Action::put(node)]);
-    shop.w.set_wire_versions(5, WIRE);
-    shop.w.settle();
     assert!(shop.service("shop_web").unwrap().of_token);
     shop.commit(tokens::revoke(&shop.w.state, "ci", None).unwrap());
     shop.add_config("gone", 0).unwrap();
     shop.command(Action::remove(Id::<Config>::new("gone_0"), 0)).unwrap();
     shop.add_config("blog", 0).unwrap();
-    assert_eq!(["shop", "gone", "blog"].map(|stack| shop.is_of_tokens(stack)), [true, false, true]);
+    assert_eq!(["shop", "gone", "blog"].map(|stack| shop.is_restricted(stack)), [true, false, true]);
 }
 
 #[test]
@@ -166,7 +157,7 @@ fn the_status_names_a_task_that_outlives_its_service() {
     let is_named = |seconds: i64| {
         let observed =
             Observations { now: UnixTime::from_ns(shop.w.now + seconds * 1_000_000_000), ..Observations::default() };
-        of_swarm(&shop.w.state, &observed).conditions.iter().any(|it| it.hint.contains("skep kill shop_web.1."))
+        of_swarm(&shop.w.state, &observed).conditions.iter().any(|condition| condition.hint.contains("skep kill shop_web.1."))
     };
     assert_eq!([10, 30].map(is_named), [false, true]);
 }
@@ -174,7 +165,7 @@ fn the_status_names_a_task_that_outlives_its_service() {
 #[test]
 fn a_failed_deployment_returns_to_what_exceeded_the_quota() {
     let mut shop = Shop::new();
-    shop.deploy(web(|it| it.set_replicas(4)));
+    shop.deploy(web(|spec| spec.set_replicas(4)));
     shop.set_quota(QuotaKind::Tasks, 2);
     let ended = shop.run(&limited(document([service("shop_web", BROKEN)])));
     assert_eq!(ended.result(), DeploymentResult::RolledBack, "{ended:?}");
@@ -183,7 +174,7 @@ fn a_failed_deployment_returns_to_what_exceeded_the_quota() {
 #[test]
 fn revisions_do_not_pile_up() {
     let mut shop = Shop::new();
-    shop.deploy(document([with(service("shop_large", "web"), |it| label(it, "text", &"a".repeat(50_000)))]));
+    shop.deploy(document([with(service("shop_large", "web"), |spec| label(spec, "text", &"a".repeat(50_000)))]));
     shop.set_quota(QuotaKind::Bytes, 1 << 20);
     let refusal = (0..30).find_map(|n| shop.send(&limited(document([service("shop_web", &format!("web:{n}"))]))).err());
     assert!(refusal.unwrap().to_string().contains("old tasks and revisions"));

@@ -33,7 +33,7 @@ fn a_request_with_any_error_changes_nothing() {
         (request(last(|spec| attach(spec, "nosuch"))), "service z: TaskTemplate.Networks: network nosuch not found"),
         (request(last(|spec| attach(spec, "id0"))), "network id0 not found"),
         (request(last(|spec| constrain(spec, "node.labels.a==b"))), "service z: no node satisfies its placement"),
-        (request(last(|spec| spec.annotations = annotations("other"))), "service other exists already"),
+        (request(last(|spec| spec.annotations = annotations("other"))), "service other already exists"),
         (request(last(|spec| spec.annotations = annotations("web"))), "the stack has service web twice"),
         (
             request(with_objects(document([service("web", "2")]), "own", "")),
@@ -42,13 +42,13 @@ fn a_request_with_any_error_changes_nothing() {
         (request(document([job("web", "1")])), "skep service rm web"),
         (request(internal), "network own exists and is not internal"),
         (request(external), "volume data is external, and no node has it"),
-        (request(document(circle)), "these services wait for each other: a, b"),
+        (request(document(circle)), "dependency cycle between services: a, b"),
         (
             request(document([service("a", "1"), after(service("b", "1"), "a", Completed)])),
-            "waits for the end of service a",
+            "waits for service a to complete",
         ),
-        (DeployStackRequest { expected_revision: Some(0), ..request(last(|_| {})) }, "has revision 1, not 0"),
-        (rollback(0), "has no good revision before the one that it runs"),
+        (DeployStackRequest { expected_revision: Some(0), ..request(last(|_| {})) }, "is at revision 1, not 0"),
+        (rollback(0), "has no earlier successful revision"),
         (rollback(7), "does not have revision 7"),
     ];
     let index = shop.w.index;
@@ -99,7 +99,7 @@ fn a_newer_request_replaces_the_deployment_in_progress_and_an_equal_one_joins_it
     let joined = shop.send(&version("2")).unwrap();
     assert_eq!((joined.decision(), joined.revision), (DeployDecision::InProgress, 2));
     assert_eq!(shop.run(&version(BROKEN)).result(), DeploymentResult::RolledBack);
-    assert_eq!(shop.stack().deployment(2).unwrap().cause, "revision 3 by ann@n1 has replaced it");
+    assert_eq!(shop.stack().deployment(2).unwrap().cause, "superseded by revision 3 by ann@n1");
     assert_eq!([shop.image("db"), shop.image("web")], ["1", "1"], "a replaced revision is not a good one");
 }
 
@@ -114,7 +114,7 @@ fn rollbacks_go_back_through_the_good_revisions_whatever_was_done_to_the_service
     // A further revision with the same content is no step on the way back.
     shop.deploy(version("3"));
     let to_broken = shop.send(&DeployStackRequest { dry_run: true, ..rollback(4) }).unwrap();
-    assert!(to_broken.notes.concat().contains("revision 4 was never deployed completely: service web has failed"));
+    assert!(to_broken.notes.concat().contains("revision 4 was never deployed completely: service web failed"));
     for expected in ["2", "1"] {
         shop.w.update(&shop.id("web"), |spec| scale(spec, 2));
         assert!(shop.run(&rollback(0)).is_good());
@@ -141,7 +141,7 @@ fn a_rollback_restores_what_was_pruned_removes_what_was_added_and_runs_no_job() 
     let runs = shop.tasks("migrate");
     let returned = shop.run(&rollback(0));
     assert!(returned.is_good(), "{returned:#?}");
-    assert_eq!(returned.notes, ["job migrate has run, and the rollback does not undo its work"]);
+    assert_eq!(returned.notes, ["job migrate already ran, and the rollback does not undo its work"]);
     assert_eq!((shop.image("migrate").as_str(), shop.tasks("migrate")), ("1", runs));
     assert!(shop.secret("old") == "one" && shop.service("web").is_some() && shop.service("new").is_none());
     assert!(shop.w.state.find_secret("third").is_err() && shop.w.state.find_network("third").is_err());
@@ -343,7 +343,7 @@ fn a_service_that_yields_its_data_keeps_its_specification_and_runs_again_unless_
         (0..10).for_each(|_| shop.turn(500));
         let stopped = skep_plan::progress::of(&shop.w.state, &shop.service("db").unwrap()).stopped;
         assert_eq!(
-            (shop.w.ready(&id).len(), stopped.contains("to service postgres")),
+            (shop.w.ready(&id).len(), stopped.contains("service postgres takes over")),
             (usize::from(!is_taken), is_taken)
         );
         // The former writer gets its data back only when the other has stopped.

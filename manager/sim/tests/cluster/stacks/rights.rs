@@ -1,9 +1,9 @@
 //! Deployments with limited rights, tokens, and the audit log.
 
-use skep_plan::access::tokens::{self, Credential};
-use skep_plan::access::{ImageSource, Permit, Right, audit, grants};
 use skep_plan::images::names;
 use skep_proto::id::task_container_id;
+use skep_admission::access::tokens::{Credential, self};
+use skep_admission::access::{ImageSource, Permit, Right, audit, grants};
 
 use super::*;
 use crate::fixtures::{map, published, volume};
@@ -109,12 +109,12 @@ fn assert_all_denied(cases: &[(&str, Change)]) {
 #[test]
 fn a_deploy_token_gets_nothing_of_a_node() {
     assert_all_denied(&[
-        ("bind mount", |it| {
-            container(it).mounts.push(Mount { source: "/".into(), target: "/x".into(), ..Mount::default() })
+        ("bind mount", |spec| {
+            container(spec).mounts.push(Mount { source: "/".into(), target: "/x".into(), ..Mount::default() })
         }),
-        ("driver option", |it| {
+        ("driver option", |spec| {
             mount(
-                it,
+                spec,
                 "shop_x",
                 VolumeOptions {
                     driver: Some(Driver { name: "local".into(), options: map(&[("device", "/")]) }),
@@ -122,82 +122,82 @@ fn a_deploy_token_gets_nothing_of_a_node() {
                 },
             )
         }),
-        ("skep.backup.target", |it| {
-            mount(it, "shop_x", VolumeOptions { labels: map(&[("skep.backup.target", "/etc")]), ..Default::default() })
+        ("skep.backup.target", |spec| {
+            mount(spec, "shop_x", VolumeOptions { labels: map(&[("skep.backup.target", "/etc")]), ..Default::default() })
         }),
-        ("skep.backup.after", |it| {
-            mount(it, "shop_x", VolumeOptions { labels: map(&[("skep.backup.after", "id")]), ..Default::default() })
+        ("skep.backup.after", |spec| {
+            mount(spec, "shop_x", VolumeOptions { labels: map(&[("skep.backup.after", "id")]), ..Default::default() })
         }),
-        ("8 placement preferences", |it| {
-            it.task.get_or_insert_default().placement.get_or_insert_default().spread = vec!["node.id".into(); 9]
+        ("8 placement preferences", |spec| {
+            spec.task.get_or_insert_default().placement.get_or_insert_default().spread = vec!["node.id".into(); 9]
         }),
-        ("volume shop_root", |it| container(it).mounts.push(volume("shop_root"))),
-        ("capability", |it| container(it).capability_add.push("ALL".into())),
-        ("sysctl", |it| container(it).sysctls = map(&[("net.core.somaxconn", "1")])),
-        ("seccomp", |it| container(it).privileges.get_or_insert_default().seccomp_unconfined = true),
-        ("seccomp", |it| container(it).privileges.get_or_insert_default().seccomp_profile = "{}".into()),
-        ("AppArmor", |it| container(it).privileges.get_or_insert_default().apparmor = "unconfined".into()),
-        ("OOM", |it| container(it).oom_score_adj = -1000),
-        ("rtprio", |it| container(it).ulimits.push(Ulimit { name: "rtprio".into(), soft: 99, hard: 99 })),
-        ("skep.privileged", |it| container(it).labels = map(&[("skep.privileged", "true")])),
-        ("skep.devices", |it| container(it).labels = map(&[("skep.devices", "/dev/sda")])),
-        ("skep.pid", |it| container(it).labels = map(&[("skep.pid", "host")])),
-        ("network host", |it| attach(it, "host")),
-        ("network bridge", |it| task(it).on_bridge = true),
-        ("syslog", |it| task(it).log_driver = Some(Driver { name: "syslog".into(), ..Driver::default() })),
-        ("port 22", |it| it.endpoint = published(22, PublishMode::Ingress)),
-        ("port 2377", |it| it.endpoint = published(2377, PublishMode::Ingress)),
-        ("port 4790", |it| it.endpoint = published(4790, PublishMode::Ingress)),
-        ("port 6379", |it| it.endpoint = published(6379, PublishMode::Ingress)),
-        ("without a number", |it| it.endpoint = published(0, PublishMode::Ingress)),
-        ("without a number", |it| it.endpoint = published(0, PublishMode::Host)),
-        ("port 9100", |it| it.endpoint = published(9100, PublishMode::Host)),
-        ("image", |it| container(it).image = "169.254.169.254/x".into()),
-        ("image", |it| container(it).image = "[::ffff:7f00:1]:5000/x".into()),
+        ("volume shop_root", |spec| container(spec).mounts.push(volume("shop_root"))),
+        ("capability", |spec| container(spec).capability_add.push("ALL".into())),
+        ("sysctl", |spec| container(spec).sysctls = map(&[("net.core.somaxconn", "1")])),
+        ("seccomp", |spec| container(spec).privileges.get_or_insert_default().seccomp_unconfined = true),
+        ("seccomp", |spec| container(spec).privileges.get_or_insert_default().seccomp_profile = "{}".into()),
+        ("AppArmor", |spec| container(spec).privileges.get_or_insert_default().apparmor = "unconfined".into()),
+        ("OOM", |spec| container(spec).oom_score_adj = -1000),
+        ("rtprio", |spec| container(spec).ulimits.push(Ulimit { name: "rtprio".into(), soft: 99, hard: 99 })),
+        ("skep.privileged", |spec| container(spec).labels = map(&[("skep.privileged", "true")])),
+        ("skep.devices", |spec| container(spec).labels = map(&[("skep.devices", "/dev/sda")])),
+        ("skep.pid", |spec| container(spec).labels = map(&[("skep.pid", "host")])),
+        ("network host", |spec| attach(spec, "host")),
+        ("network bridge", |spec| task(spec).on_bridge = true),
+        ("syslog", |spec| task(spec).log_driver = Some(Driver { name: "syslog".into(), ..Driver::default() })),
+        ("port 22", |spec| spec.endpoint = published(22, PublishMode::Ingress)),
+        ("port 2377", |spec| spec.endpoint = published(2377, PublishMode::Ingress)),
+        ("port 4790", |spec| spec.endpoint = published(4790, PublishMode::Ingress)),
+        ("port 6379", |spec| spec.endpoint = published(6379, PublishMode::Ingress)),
+        ("without a number", |spec| spec.endpoint = published(0, PublishMode::Ingress)),
+        ("without a number", |spec| spec.endpoint = published(0, PublishMode::Host)),
+        ("port 9100", |spec| spec.endpoint = published(9100, PublishMode::Host)),
+        ("image", |spec| container(spec).image = "169.254.169.254/x".into()),
+        ("image", |spec| container(spec).image = "[::ffff:7f00:1]:5000/x".into()),
     ]);
 }
 
 #[test]
 fn a_deploy_token_gets_nothing_of_another_stack() {
     assert_all_denied(&[
-        ("service shop_db_new", |it| it.annotations = annotations("shop_db_new")),
-        ("service shop_db_main", |it| it.annotations = annotations("shop_db_main")),
-        ("secret shop_db_x", |it| {
-            container(it).secrets.push(SecretReference { secret_name: "shop_db_x".into(), ..Default::default() })
+        ("service shop_db_new", |spec| spec.annotations = annotations("shop_db_new")),
+        ("service shop_db_main", |spec| spec.annotations = annotations("shop_db_main")),
+        ("secret shop_db_x", |spec| {
+            container(spec).secrets.push(SecretReference { secret_name: "shop_db_x".into(), ..Default::default() })
         }),
-        ("network shop_db_x", |it| attach(it, "shop_db_x")),
-        ("volume", |it| container(it).mounts.push(volume("shop_db_data"))),
-        ("volume", |it| container(it).mounts.push(volume("shop_old_data"))),
-        ("volume", |it| container(it).mounts.push(volume("shop_x{{.Service.Labels.rest}}"))),
-        ("admits as a caller", |it| {
-            it.endpoint = published(8080, PublishMode::Ingress);
-            label(it, "skep.groups", "backend");
+        ("network shop_db_x", |spec| attach(spec, "shop_db_x")),
+        ("volume", |spec| container(spec).mounts.push(volume("shop_db_data"))),
+        ("volume", |spec| container(spec).mounts.push(volume("shop_old_data"))),
+        ("volume", |spec| container(spec).mounts.push(volume("shop_x{{.Service.Labels.rest}}"))),
+        ("admits as a caller", |spec| {
+            spec.endpoint = published(8080, PublishMode::Ingress);
+            label(spec, "skep.groups", "backend");
         }),
-        ("port 5432", |it| it.endpoint = published(5432, PublishMode::Ingress)),
-        ("host db.test", |it| label(it, "skep.http", "DB.test/other")),
-        ("host www.bank.test", |it| label(it, "skep.http", "www.bank.test")),
-        ("secret shop_db_x", |it| {
-            label(it, "skep.http", "shop.test");
-            label(it, "skep.http.basic-auth", "shop_db_x");
+        ("port 5432", |spec| spec.endpoint = published(5432, PublishMode::Ingress)),
+        ("host db.test", |spec| label(spec, "skep.http", "DB.test/other")),
+        ("host www.bank.test", |spec| label(spec, "skep.http", "www.bank.test")),
+        ("secret shop_db_x", |spec| {
+            label(spec, "skep.http", "shop.test");
+            label(spec, "skep.http.basic-auth", "shop_db_x");
         }),
-        ("service shop_db_main", |it| {
-            label(it, "skep.http", "shop.test");
-            label(it, "skep.http.forward-auth", "shop_db_main/check");
+        ("service shop_db_main", |spec| {
+            label(spec, "skep.http", "shop.test");
+            label(spec, "skep.http.forward-auth", "shop_db_main/check");
         }),
-        ("socket", |it| label(it, "skep.socket", "view")),
-        ("socket", |it| container(it).labels = map(&[("skep.socket", "view,logs"), ("skep.socket.stacks", "shop")])),
-        ("label", |it| container(it).labels = map(&[(skep_proto::STACK_LABEL, "shop_db")])),
-        ("image", |it| container(it).image = "docker.io/library/ledger".into()),
-        ("image", |it| container(it).image = "shop_db-main".into()),
-        ("image", |it| container(it).image = "shop-web@sha256:1".into()),
-        ("without a digest", |it| {
-            container(it).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("later") })
+        ("socket", |spec| label(spec, "skep.socket", "view")),
+        ("socket", |spec| container(spec).labels = map(&[("skep.socket", "view,logs"), ("skep.socket.stacks", "shop")])),
+        ("label", |spec| container(spec).labels = map(&[(skep_proto::STACK_LABEL, "shop_db")])),
+        ("image", |spec| container(spec).image = "docker.io/library/ledger".into()),
+        ("image", |spec| container(spec).image = "shop_db-main".into()),
+        ("image", |spec| container(spec).image = "shop-web@sha256:1".into()),
+        ("without a digest", |spec| {
+            container(spec).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("later") })
         }),
-        ("without a digest", |it| {
-            container(it).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("shop_pay-app") })
+        ("without a digest", |spec| {
+            container(spec).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("shop_pay-app") })
         }),
-        ("image id", |it| container(it).image = "3f".into()),
-        ("image", |it| container(it).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("ledger") })),
+        ("image id", |spec| container(spec).image = "3f".into()),
+        ("image", |spec| container(spec).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("ledger") })),
     ]);
 }
 
@@ -208,16 +208,16 @@ fn grants_open_one_thing_and_names_stay_protected() {
     grant(&mut shop, "shop", GrantKind::Port, "25");
     assert_denied(
         &mut shop,
-        &limited(web(|it| {
-            attach(it, "shop_db_x");
-            task(it).networks[0].aliases.push("main".into());
+        &limited(web(|spec| {
+            attach(spec, "shop_db_x");
+            task(spec).networks[0].aliases.push("main".into());
         })),
         "alias",
     );
     assert_denied(&mut shop, &limited(with_objects(web(|_| {}), "shop_db_x", "password")), "secret shop_db_x");
-    shop.send(&limited(web(|it| {
-        attach(it, "shop_db_x");
-        it.endpoint = published(25, PublishMode::Host);
+    shop.send(&limited(web(|spec| {
+        attach(spec, "shop_db_x");
+        spec.endpoint = published(25, PublishMode::Host);
     })))
     .unwrap();
     let permit = Permit::new(&shop.w.state, &rights());
@@ -232,11 +232,11 @@ fn grants_open_one_thing_and_names_stay_protected() {
 #[test]
 fn nothing_restores_what_a_grant_allowed() {
     let cases: [(GrantKind, &str, Change); 5] = [
-        (GrantKind::Network, "shop_db_x", |it| attach(it, "shop_db_x")),
-        (GrantKind::Volume, "media", |it| container(it).mounts.push(volume("media"))),
-        (GrantKind::Port, "25", |it| it.endpoint = published(25, PublishMode::Ingress)),
-        (GrantKind::Host, "db.test", |it| label(it, "skep.http", "db.test/shop")),
-        (GrantKind::Image, "ledger", |it| container(it).image = "ledger".into()),
+        (GrantKind::Network, "shop_db_x", |spec| attach(spec, "shop_db_x")),
+        (GrantKind::Volume, "media", |spec| container(spec).mounts.push(volume("media"))),
+        (GrantKind::Port, "25", |spec| spec.endpoint = published(25, PublishMode::Ingress)),
+        (GrantKind::Host, "db.test", |spec| label(spec, "skep.http", "db.test/shop")),
+        (GrantKind::Image, "ledger", |spec| container(spec).image = "ledger".into()),
     ];
     for (kind, value, change) in cases {
         let mut shop = with_neighbour();
@@ -245,7 +245,7 @@ fn nothing_restores_what_a_grant_allowed() {
         let remove = vec![Grant { kind: kind.into(), value: value.to_owned() }];
         let request = ChangeGrantsRequest { stack: "shop".to_owned(), add: Vec::new(), remove };
         assert!(grants::change(&shop.w.state, &request).unwrap_err().to_string().contains("shop_web still uses"));
-        shop.run(&limited(web(|it| it.update.get_or_insert_default().set_failure_action(FailureAction::Rollback))));
+        shop.run(&limited(web(|spec| spec.update.get_or_insert_default().set_failure_action(FailureAction::Rollback))));
         shop.commit(grants::change(&shop.w.state, &request).unwrap());
         assert!(shop.send(&rollback(1)).unwrap_err().to_string().contains("was taken from"), "{value}");
 
@@ -266,16 +266,16 @@ fn a_token_sets_the_backup_commands_of_its_own_volumes_only() {
     }
     let mut shop = Shop::new();
     grant(&mut shop, "shop", GrantKind::Volume, "media");
-    assert_denied(&mut shop, &limited(web(|it| dump(it, "media"))), "granted volume media");
-    shop.send(&limited(web(|it| dump(it, "shop_data")))).unwrap();
+    assert_denied(&mut shop, &limited(web(|spec| dump(spec, "media"))), "granted volume media");
+    shop.send(&limited(web(|spec| dump(spec, "shop_data")))).unwrap();
 }
 
 #[test]
 fn nodes_are_told_which_volumes_of_a_token_have_no_grant() {
     let mut shop = Shop::new();
     grant(&mut shop, "shop", GrantKind::Volume, "media");
-    shop.run(&limited(web(|it| {
-        container(it).mounts = vec![volume("shop_data"), Mount { target: "/m".into(), ..volume("media") }]
+    shop.run(&limited(web(|spec| {
+        container(spec).mounts = vec![volume("shop_data"), Mount { target: "/m".into(), ..volume("media") }]
     })));
     let task = shop.w.ready(&shop.id("shop_web")).remove(0);
     let all = skep_plan::assignment::for_node(&shop.w.state, task.node_id().unwrap());
@@ -317,19 +317,19 @@ fn a_container_is_found_by_each_of_its_names_and_only_in_its_stack() {
 #[test]
 fn what_an_administrator_has_deployed_is_not_entered_fed_or_restored() {
     let mut shop = Shop::new();
-    let privileged = web(|it| {
-        container(it).capability_add.push("ALL".into());
-        container(it).mounts.push(volume("shop_scripts"));
+    let privileged = web(|spec| {
+        container(spec).capability_add.push("ALL".into());
+        container(spec).mounts.push(volume("shop_scripts"));
     });
     shop.deploy(with_objects(privileged, "shop_x", "script"));
-    let writer = with(service("shop_other", "web"), |it| container(it).mounts.push(volume("shop_scripts")));
+    let writer = with(service("shop_other", "web"), |spec| container(spec).mounts.push(volume("shop_scripts")));
     assert_denied(&mut shop, &limited(document([writer])), "volume shop_scripts");
     assert_denied(
         &mut shop,
-        &limited(web(|it| container(it).mounts.push(volume("shop_scripts")))),
+        &limited(web(|spec| container(spec).mounts.push(volume("shop_scripts")))),
         "volume shop_scripts",
     );
-    let returning = web(|it| it.update.get_or_insert_default().set_failure_action(FailureAction::Rollback));
+    let returning = web(|spec| spec.update.get_or_insert_default().set_failure_action(FailureAction::Rollback));
     assert_denied(&mut shop, &limited(returning), "automatic rollback");
     let entered = Permit::new(&shop.w.state, &rights()).resolve_container("shop_web", Right::Exec);
     assert!(entered.unwrap_err().to_string().contains("capability"));
@@ -347,7 +347,7 @@ fn what_an_administrator_has_deployed_is_not_entered_fed_or_restored() {
 fn a_token_does_not_replace_an_image_that_runs_with_more_rights() {
     for (capabilities, is_allowed) in [(vec![], true), (vec!["ALL".to_owned()], false)] {
         let mut shop = Shop::new();
-        let mut stack = web(|it| container(it).image = "shop-own".into());
+        let mut stack = web(|spec| container(spec).image = "shop-own".into());
         container(stack.services[0].spec.as_mut().unwrap()).capability_add = capabilities;
         shop.deploy(stack);
         let built = Permit::new(&shop.w.state, &rights()).check_build("", &["shop-own".to_owned()]);
@@ -382,7 +382,7 @@ fn the_build_of_a_token_gets_no_more_rights_from_an_administrator() {
         (container.image, container.image_digest) = ("shop-tool".into(), "sha256:7".into());
         shop.send(&DeployStackRequest { dry_run: true, ..request(stack) }).map(drop).map_err(|error| error.to_string())
     };
-    let root: Change = |it| container(it).capability_add.push("ALL".into());
+    let root: Change = |spec| container(spec).capability_add.push("ALL".into());
     build(&mut shop, ["shop-tool".to_owned()], "sha256:7", "shop");
     assert_eq!(deploy(&mut shop, |_| {}), Ok(()));
     // The swarm forgets the name, and keeps the newer tag.
@@ -391,12 +391,12 @@ fn the_build_of_a_token_gets_no_more_rights_from_an_administrator() {
         build(&mut shop, (0..names::MAX_NAMES / 3).map(|n| format!("shop-flood:{part}-{n}")), "sha256:9", "shop");
     }
     assert_eq!(shop.w.state.image_names().filter(|name| !name.id.starts_with("shop-flood")).count(), 2);
-    for change in [root, |it| label(it, "skep.socket", "view"), |it| attach(it, "shop_db_x")] {
+    for change in [root, |spec| label(spec, "skep.socket", "view"), |spec| attach(spec, "shop_db_x")] {
         assert!(deploy(&mut shop, change).unwrap_err().contains("skep grant add shop --image shop-tool"));
     }
-    let renamed = web(|it| {
-        container(it).image = "other@sha256:8".into();
-        container(it).capability_add.push("ALL".into());
+    let renamed = web(|spec| {
+        container(spec).image = "other@sha256:8".into();
+        container(spec).capability_add.push("ALL".into());
     });
     let refusal = shop.send(&DeployStackRequest { dry_run: true, ..request(renamed) }).map(drop).unwrap_err();
     assert!(refusal.to_string().contains("has code from a token"), "{refusal}");
@@ -412,15 +412,15 @@ fn a_token_does_not_become_the_registry_or_a_server_of_others() {
     let mut shop = Shop::new();
     let token = AccessToken { id: "ci".into(), name: "ci".into(), rights: Some(rights()), ..AccessToken::default() };
     shop.commit(vec![tokens::create(&shop.w.state, token).unwrap()]);
-    let mut waiting = with_objects(web(|it| it.endpoint = published(5000, PublishMode::Ingress)), "shop_x", "1");
+    let mut waiting = with_objects(web(|spec| spec.endpoint = published(5000, PublishMode::Ingress)), "shop_x", "1");
     task(waiting.services[0].spec.as_mut().unwrap()).networks[0].aliases.push("api.bank.test".into());
     label(waiting.services[0].spec.as_mut().unwrap(), "skep.http", "bank.test/pay");
     shop.send(&request(waiting)).unwrap();
-    shop.until(100, |shop| shop.service("shop_web").is_some_and(|it| !it.endpoint().ports.is_empty()));
-    let bank = document([with(service("bank_web", "web"), |it| label(it, "skep.http", "bank.test"))]);
+    shop.until(100, |shop| shop.service("shop_web").is_some_and(|service| !service.endpoint().ports.is_empty()));
+    let bank = document([with(service("bank_web", "web"), |spec| label(spec, "skep.http", "bank.test"))]);
     let named = shop.send(&DeployStackRequest { name: "bank".to_owned(), ..request(bank) });
     assert!(named.unwrap_err().to_string().contains("stack shop has a path of bank.test"));
-    let proxy = document([with(service("edge_proxy", "proxy"), |it| attach(it, "shop_x"))]);
+    let proxy = document([with(service("edge_proxy", "proxy"), |spec| attach(spec, "shop_x"))]);
     let attached = shop.send(&DeployStackRequest { name: "edge".to_owned(), ..request(proxy) });
     assert!(attached.unwrap_err().to_string().contains("has the name api.bank.test"));
 
@@ -430,7 +430,7 @@ fn a_token_does_not_become_the_registry_or_a_server_of_others() {
         shop.send(&infra("localhost:5000/agent")).unwrap_err().to_string().contains("tokens of stack shop control")
     );
     shop.send(&infra("localhost:5001/agent")).unwrap();
-    assert_denied(&mut shop, &limited(web(|it| it.endpoint = published(5001, PublishMode::Ingress))), "port 5001");
+    assert_denied(&mut shop, &limited(web(|spec| spec.endpoint = published(5001, PublishMode::Ingress))), "port 5001");
 
     let add = vec![Grant { kind: GrantKind::Port.into(), value: "5000".to_owned() }];
     let reserved =
@@ -441,21 +441,21 @@ fn a_token_does_not_become_the_registry_or_a_server_of_others() {
 #[test]
 fn a_later_stack_does_not_use_what_a_token_has_taken_in_its_name() {
     let mut shop = Shop::new();
-    shop.run(&limited(with_objects(web(|it| container(it).mounts.push(volume("shop_pay_data"))), "shop_pay_key", "1")));
-    let db = with(service("shop_pay_db", "db"), |it| container(it).mounts.push(volume("shop_pay_data")));
+    shop.run(&limited(with_objects(web(|spec| container(spec).mounts.push(volume("shop_pay_data"))), "shop_pay_key", "1")));
+    let db = with(service("shop_pay_db", "db"), |spec| container(spec).mounts.push(volume("shop_pay_data")));
     let pay = DeployStackRequest { name: "shop_pay".to_owned(), dry_run: true, ..request(document([db])) };
     assert!(shop.send(&pay).unwrap_err().to_string().contains("belongs to stack shop"));
-    let mut hidden = web(|it| container(it).image = BROKEN.into()).services.remove(0).spec.unwrap();
+    let mut hidden = web(|spec| container(spec).image = BROKEN.into()).services.remove(0).spec.unwrap();
     hidden.annotations.as_mut().unwrap().set_stack("shop");
     let old = shop.service("shop_web").unwrap();
-    let hidden = skep_plan::validate::service(&shop.w.state, hidden, Some(&old)).unwrap();
+    let hidden = skep_admission::validate::service(&shop.w.state, hidden, Some(&old)).unwrap();
     shop.commit(vec![Action::put(hidden.update(&old, "ci"))]);
     assert!(shop.send(&pay).is_err(), "the old task still has the volume");
     grant(&mut shop, "shop_pay", GrantKind::Volume, "shop_pay_data");
     shop.send(&pay).unwrap();
 
     let key = SecretReference { secret_name: "shop_pay_key".into(), ..SecretReference::default() };
-    let user = document([with(service("shop_pay_app", "app"), |it| container(it).secrets.push(key))]);
+    let user = document([with(service("shop_pay_app", "app"), |spec| container(spec).secrets.push(key))]);
     let used = shop.send(&DeployStackRequest { document: Some(user), ..pay });
     assert!(used.unwrap_err().to_string().contains("whose tokens know its content"));
 
@@ -463,14 +463,14 @@ fn a_later_stack_does_not_use_what_a_token_has_taken_in_its_name() {
     let old = shop.w.state.find_secret("shop_pay_key").unwrap();
     let mut spec = old.spec().clone();
     spec.annotations.as_mut().unwrap().set_stack("shop_pay");
-    let updated = skep_plan::validate::secret_update(&shop.w.state, &old, spec);
+    let updated = skep_admission::validate::secret_update(&shop.w.state, &old, spec);
     assert!(updated.unwrap_err().to_string().contains("belongs to stack shop"));
 }
 
 #[test]
 fn a_name_that_changes_its_owner_during_a_deployment_is_refused() {
     let mut shop = Shop::new();
-    shop.send(&limited(web(|it| container(it).mounts.push(volume("shop_db_data"))))).unwrap();
+    shop.send(&limited(web(|spec| container(spec).mounts.push(volume("shop_db_data"))))).unwrap();
     grant(&mut shop, "shop_db", GrantKind::Port, "25");
     assert!(shop.finish(1).cause.contains("volume shop_db_data"));
 }
@@ -508,7 +508,7 @@ fn tokens_expire_and_end_with_the_token_that_made_them() {
         Rights { stacks: vec!["bank".into()], ..rights() },
     ];
     assert_eq!(
-        wanted.map(|it| Permit::new(&shop.w.state, &lead).check_delegation(&it).is_ok()),
+        wanted.map(|delegated| Permit::new(&shop.w.state, &lead).check_delegation(&delegated).is_ok()),
         [true, false, false, false]
     );
 }

@@ -131,15 +131,15 @@ fn a_digest_is_deployed_only_if_it_has_stayed_for_the_delay() {
     // The time before a poll, what it finds, what runs afterwards, and the condition.
     let table = [
         (0, 1, 1, ""),
-        (0, 2, 1, "gets the new image"),
-        (DELAY / 2, 2, 1, "gets the new image"),
-        (DELAY, 3, 1, "gets the new image"),
-        (DELAY / 2, 2, 1, "gets the new image"),
+        (0, 2, 1, "will be updated to image"),
+        (DELAY / 2, 2, 1, "will be updated to image"),
+        (DELAY, 3, 1, "will be updated to image"),
+        (DELAY / 2, 2, 1, "will be updated to image"),
         (DELAY, 2, 2, ""),
         // The publisher withdraws the image, and releases it again.
-        (0, 1, 2, "gets the new image"),
+        (0, 1, 2, "will be updated to image"),
         (DELAY, 1, 1, ""),
-        (0, 2, 1, "gets the new image"),
+        (0, 2, 1, "will be updated to image"),
         (DELAY, 2, 2, ""),
     ];
     let mut shop = without_stack();
@@ -154,7 +154,7 @@ fn a_digest_is_deployed_only_if_it_has_stayed_for_the_delay() {
     }
     (10..18).for_each(|number| find(&mut shop, DELAY / 2, number));
     assert_eq!(shop.image("web"), image(2));
-    assert!(reports(&shop.w, "each image was replaced before it was deployed"));
+    assert!(reports(&shop.w, "the tag changes faster than its images are deployed"));
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn an_update_that_fails_or_that_a_user_undoes_is_not_repeated() {
     release(&mut shop, BAD);
     let rolled_back = shop.w.service("web");
     assert_eq!((shop.image("web"), rolled_back.failed_revision), (image(1), 1), "although its policy is to pause");
-    assert!(reports(&shop.w, "has failed, or a user has replaced it"));
+    assert!(reports(&shop.w, "failed to deploy, or was replaced manually"));
     // The history forgets the digest, and the tag leaves it for a while.
     (1..13).for_each(|replicas| shop.w.update("web", |spec| scale(spec, replicas % 2 + 1)));
     find(&mut shop, 0, 2);
@@ -181,7 +181,7 @@ fn an_update_that_fails_or_that_a_user_undoes_is_not_repeated() {
     shop.w.update("web", |spec| container(spec).image = image(BAD));
     release(&mut shop, 5);
     assert_eq!(shop.image("web"), image(BAD), "the update of a user pauses, and is not continued with another image");
-    assert!(reports(&shop.w, "when the present deployment or update is complete"));
+    assert!(reports(&shop.w, "when the current deployment or update completes"));
 }
 
 #[test]
@@ -313,10 +313,10 @@ fn a_commit_waits_for_an_automatic_revision_and_stays_failed_after_it() {
     let broken = |attempt| DeployStackRequest { attempt, ..request(files.clone()) };
     let attempt = push(&mut shop, "b");
     assert_eq!(shop.run(&broken(attempt)).result(), DeploymentResult::RolledBack);
-    assert!(!reports(&shop.w, "for commit b, has failed"), "the stack says so itself");
+    assert!(!reports(&shop.w, "commit b failed to deploy"), "the stack says so itself");
     // More revisions than a stack keeps.
     (10..20).for_each(|number| release(&mut shop, number));
-    assert!(pinned(&shop, "web") == image(19) && reports(&shop.w, "for commit b, has failed"));
+    assert!(pinned(&shop, "web") == image(19) && reports(&shop.w, "commit b failed to deploy"));
 
     assert_eq!(push(&mut shop, "c"), 0, "the automatic revision is monitored");
     shop.w.skip(DELAY);
@@ -362,7 +362,7 @@ fn a_digest_that_a_node_did_not_get_is_tried_again_after_a_pause() {
         shop.until(500, |shop| shop.w.state.stacks().all(|stack| stack.deploying().is_none()));
         shop.w.image_faults.clear();
         find(&mut shop, 60 * SECOND, 2);
-        assert!(pinned(&shop, "web") == image(1) && reports(&shop.w, "gets the new image"), "row {row}");
+        assert!(pinned(&shop, "web") == image(1) && reports(&shop.w, "will be updated to image"), "row {row}");
         find(&mut shop, 900 * SECOND, 2);
         assert_eq!(pinned(&shop, "web"), image(2), "row {row}");
     }
@@ -418,19 +418,19 @@ fn a_registry_gets_one_poll_for_each_tag_and_login_and_none_during_its_pause() {
     assert!(reports(&shop.w, "built or loaded in the swarm"));
 
     assert_eq!(answer(&mut shop, &Err(PollFailure::because("it is down"))), 4);
-    assert!(reports(&shop.w, "service same does not follow web:1: it is down"));
+    assert!(reports(&shop.w, "same is not auto-updating from web:1: it is down"));
     let pause = |seconds| Err(PollFailure { error: "429".to_owned(), pause: Some(Duration::from_secs(seconds)) });
     assert_eq!(answer(&mut shop, &pause(0)), 3, "one for each registry and login");
     assert_eq!(answer(&mut shop, &pause(0)), 0, "each pause has a minute");
     shop.w.skip(60 * SECOND);
     assert_eq!(answer(&mut shop, &pause(600)), 3);
-    assert!(reports(&shop.w, "service tag does not follow web:2: 429"));
+    assert!(reports(&shop.w, "tag is not auto-updating from web:2: 429"));
     shop.w.update("login", |spec| container(spec).image = "web:3".to_owned());
     shop.w.skip(599 * SECOND);
     assert_eq!(answer(&mut shop, &Ok(digest(1))), 0);
     shop.w.skip(SECOND);
     assert_eq!(answer(&mut shop, &Ok(digest(1))), 4);
-    assert!(!reports(&shop.w, "does not follow web"));
+    assert!(!reports(&shop.w, "is not auto-updating from web"));
 
     // A poll that still deploys does not occupy its registry.
     let (mut polls, now) = (TagPolls::default(), UnixTime::from_ns(shop.w.now));
@@ -442,12 +442,9 @@ fn a_registry_gets_one_poll_for_each_tag_and_login_and_none_during_its_pause() {
 
 #[test]
 fn the_time_between_polls_follows_from_the_delay() {
-    for (delay, of_token, seconds) in
-        [("0s", false, 60), ("1ms", false, 1), ("20s", false, 20), ("20s", true, 60), ("3d", false, 300)]
-    {
+    for (delay, seconds) in [("0s", 60), ("1ms", 1), ("20s", 20), ("3d", 300)] {
         let mut shop = without_stack();
         shop.w.update("web", |spec| label(spec, FOLLOW, delay));
-        shop.commit(vec![Action::put(Service { of_token, ..shop.w.service("web").as_ref().clone() })]);
         let (mut polls, now) = (TagPolls::default(), UnixTime::from_ns(shop.w.now));
         let query = polls.begin(&shop.w.state, now).0.remove(0);
         polls.end(query, now);

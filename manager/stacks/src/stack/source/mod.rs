@@ -120,7 +120,7 @@ fn followed(
     webhook_secret: &str,
     now: UnixTime,
 ) -> Result<StackSource, Error> {
-    if state.stack(StackId::new(stack)).is_some_and(|it| it.removing && it.work.is_some()) {
+    if state.stack(StackId::new(stack)).is_some_and(|record| record.removing && record.work.is_some()) {
         return Err(Error::Removing(stack.to_owned()));
     }
     let old = of(state, stack).unwrap_or_default();
@@ -165,7 +165,7 @@ fn due_at(source: &StackSource) -> Option<UnixTime> {
 /// prevent its rollback. A user's request does not wait for the monitoring period.
 fn waits_for_automatic_revision(state: &State, source: &StackSource, now: UnixTime) -> bool {
     let stack = state.stack(StackId::new(&source.id)).unwrap_or_default();
-    let Some(automatic) = stack.newest().filter(|it| history::is_automatic_revision(it)) else { return false };
+    let Some(automatic) = stack.newest().filter(|deployment| history::is_automatic_revision(deployment)) else { return false };
     let is_monitored = now < UnixTime::from_ns(automatic.monitored_until_ns);
     due_at(source).is_some_and(|due| due <= now)
         && (automatic.result() == DeploymentResult::Deploying || is_monitored && !source.attempt().is_requested)

@@ -2,11 +2,12 @@
 //! assignments that follow from it. It may read the tasks of its own service, so the cluster grows by other services.
 
 use anyhow::{Context, Result, ensure};
-use skep_plan::rollout::Rollout;
-use skep_plan::{Heartbeat, validate};
 use skep_proto::id::{NetworkId, NodeFactsId, NodeId, ServiceId, VolumeId};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action, ServiceSpec, TaskState};
+use skep_domain::round::inputs::Heartbeat;
+use skep_domain::rollout::Rollout;
+use skep_admission::validate;
 
 use crate::id;
 use crate::swarm::{GIB, GROUP, SERVICE, Swarm, report};
@@ -27,49 +28,49 @@ type Setup = fn(&mut Swarm) -> Result<()>;
 type Event = fn(&mut Swarm, u64) -> Result<()>;
 
 pub(crate) const EVENTS: [(&str, Setup, Event); 35] = [
-    ("a task fails", |it| it.start(|_| {}), fail),
+    ("a task fails", |swarm| swarm.start(|_| {}), fail),
     (
         "a task with preferences fails",
-        |it| it.start(|spec| placement(spec).spread = vec!["node.labels.zone".into()]),
+        |swarm| swarm.start(|spec| placement(spec).spread = vec!["node.labels.zone".into()]),
         fail,
     ),
-    ("a task with a limit for each node fails", |it| it.start(|spec| placement(spec).max_replicas = 2), fail),
+    ("a task with a limit for each node fails", |swarm| swarm.start(|spec| placement(spec).max_replicas = 2), fail),
     ("a task fails while others wait for memory", waiting, fail),
-    ("a task fails while an update waits for memory", |it| beside_other(it).and_then(|()| block_update(it)), fail),
+    ("a task fails while an update waits for memory", |swarm| beside_other(swarm).and_then(|()| block_update(swarm)), fail),
     ("a task fails while most nodes are full", mostly_full, fail_any),
     ("a task fails while global tasks wait for memory", waiting_global, fail),
     ("a task on a small network fails", small_network, fail_any),
     ("a task fails while others wait for addresses", full_network, fail),
-    ("a node joins, and gets a global task", |it| on_first_group(it, global), join),
+    ("a node joins, and gets a global task", |swarm| on_first_group(swarm, global), join),
     ("a node joins while tasks wait", waiting, join),
-    ("a node is lost", |it| it.start(|_| {}), lose),
-    ("a node is drained", |it| it.start(|_| {}), drain),
-    ("a step of an update", |it| it.start(|_| {}).and_then(|()| it.update()), step),
-    ("a step of a start-first update", |it| it.start(start_first).and_then(|()| it.update()), step),
-    ("a step of a global update", |it| on_first_group(it, global).and_then(|()| it.update()), step),
+    ("a node is lost", |swarm| swarm.start(|_| {}), lose),
+    ("a node is drained", |swarm| swarm.start(|_| {}), drain),
+    ("a step of an update", |swarm| swarm.start(|_| {}).and_then(|()| swarm.update()), step),
+    ("a step of a start-first update", |swarm| swarm.start(start_first).and_then(|()| swarm.update()), step),
+    ("a step of a global update", |swarm| on_first_group(swarm, global).and_then(|()| swarm.update()), step),
     ("a task of a job completes", job, complete),
     (
         "a task of a global job completes",
-        |it| on_first_group(it, |spec| spec.mode = Some(Mode::GlobalJob(v1::GlobalJob {}))),
+        |swarm| on_first_group(swarm, |spec| spec.mode = Some(Mode::GlobalJob(v1::GlobalJob {}))),
         complete,
     ),
     ("a node acknowledges that a published task stops", published, acknowledge),
-    ("a task with a volume fails", |it| with_volume(it, VOLUME_OF_SLOT), fail),
-    ("a node reports the volume of a slot", |it| with_volume(it, VOLUME_OF_SLOT), report_volumes),
-    ("a node reports a volume that many nodes have", |it| with_volume(it, "{{.Service.Name}}"), report_volumes),
+    ("a task with a volume fails", |swarm| with_volume(swarm, VOLUME_OF_SLOT), fail),
+    ("a node reports the volume of a slot", |swarm| with_volume(swarm, VOLUME_OF_SLOT), report_volumes),
+    ("a node reports a volume that many nodes have", |swarm| with_volume(swarm, "{{.Service.Name}}"), report_volumes),
     ("a task fails while others wait for their data", stranded, fail),
     ("a task fails while the volumes of others are missing", missing_volumes, fail),
-    ("a new service gets a new volume", |it| with_volume(it, VOLUME_OF_SLOT), add_database),
+    ("a new service gets a new volume", |swarm| with_volume(swarm, VOLUME_OF_SLOT), add_database),
     ("a new service gets a new volume beside many with volumes", databases, add_database),
     ("a node reports volumes while those of others are missing", missing_volumes, report_volumes),
-    ("a task fails while most of its service wait for memory", |it| on_first_group(it, oversized), fail),
+    ("a task fails while most of its service wait for memory", |swarm| on_first_group(swarm, oversized), fail),
     ("a task fails while others with new volumes wait for memory", waiting_with_volumes, fail),
     ("a node joins while tasks with new volumes wait", waiting_with_volumes, join),
     ("a task fails while the readers of a directory wait", waiting_readers, fail),
     ("a task fails while others with volumes wait to restart", delayed, fail),
     (
         "a task fails while an update with volumes waits for memory",
-        |it| beside_volumes(it, |_| {}).and_then(|()| block_update(it)),
+        |swarm| beside_volumes(swarm, |_| {}).and_then(|()| block_update(swarm)),
         fail,
     ),
     ("a task fails while others take long to stop", stopping, fail),
@@ -330,7 +331,7 @@ fn stopping(swarm: &mut Swarm) -> Result<()> {
 fn volume_report(swarm: &Swarm, node: u64) -> Action {
     let (id, facts) = (id(node), v1::VolumeFacts { size_bytes: Some(swarm.index), ..Default::default() });
     let present =
-        swarm.state.volumes_of_node(NodeId::new(&id)).map(|it| (it.name().to_owned(), facts.clone())).collect();
+        swarm.state.volumes_of_node(NodeId::new(&id)).map(|volume| (volume.name().to_owned(), facts.clone())).collect();
     let meta = swarm.state.record_meta(v1::ObjectKind::NodeFacts, &id);
     Action::put(v1::NodeFacts {
         id,

@@ -65,7 +65,7 @@ impl Orders {
         operation().with_context(|| what.to_owned())?;
         let answers = self.answers.lock();
         let failed: Vec<String> =
-            answers[start..].iter().filter_map(|it| Some(format!("{:#}", it.as_ref().err()?))).collect();
+            answers[start..].iter().filter_map(|answer| Some(format!("{:#}", answer.as_ref().err()?))).collect();
         ensure!(
             failed.is_empty(),
             "{} of {} orders failed during {what}: {failed:?}",

@@ -1,6 +1,7 @@
 //! Databases survive their node. `make bench PART=standby` measures the times.
 
 mod databases;
+mod restricted;
 
 use std::fs;
 
@@ -28,15 +29,19 @@ enum Fault {
     FullDisk,
 }
 
-/// `None`: this machine has no btrfs.
-fn cluster(name: &str, disk_bytes: u64) -> Result<Option<Cluster>> {
+fn has_btrfs() -> Result<bool> {
     let has_module =
         || std::process::Command::new("modprobe").args(["-n", "btrfs"]).status().is_ok_and(|status| status.success());
     if !fs::exists("/sys/fs/btrfs")? && !has_module() {
         eprintln!("UNTESTED: standby copies need btrfs");
-        return Ok(None);
+        return Ok(false);
     }
-    Cluster::with_disks(name, 3, 3, disk_bytes).map(Some)
+    Ok(true)
+}
+
+/// `None`: this machine has no btrfs.
+fn cluster(name: &str, disk_bytes: u64) -> Result<Option<Cluster>> {
+    has_btrfs()?.then(|| Cluster::with_disks(name, 3, 3, disk_bytes)).transpose()
 }
 
 /// Stops or continues everything of Skep that could end a container.

@@ -22,7 +22,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
             present: [error(), "a".into()].into_iter().map(|name| (name, extreme.clone())).collect(),
             removed: vec![error()],
             partial: false,
-            kept: [(error(), i64::MAX)].into(),
+            retained: [(error(), i64::MAX)].into(),
             left: [(error(), error())].into(),
             incomplete: vec![error()],
             free_bytes: Some(u64::MAX),
@@ -53,10 +53,10 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
     ]))?;
     let found = eventually("the faults", || {
         let found = findings(&scene.cluster.lab, "n1")?;
-        ensure!(found.iter().any(|it| it.kind == "disk-error" && it.object == "n3"), "{found:?}");
+        ensure!(found.iter().any(|finding| finding.kind == "disk-error" && finding.object == "n3"), "{found:?}");
         Ok(found)
     })?;
-    ensure!(found.iter().all(|it| it.object != "n2"), "{found:?}");
+    ensure!(found.iter().all(|finding| finding.object != "n2"), "{found:?}");
     scene.shown("status --all")?;
     Ok(scene.impostor.report_facts(facts(Vec::new()))?)
 }

@@ -16,6 +16,7 @@ use rustix::fs::{CWD, FileType, Mode, XattrFlags, mknodat, setxattr};
 use super::lock::Lock;
 use super::*;
 
+mod clean_up;
 mod hostile;
 mod library;
 
@@ -67,8 +68,8 @@ fn machines_with_one_host_name_keep_their_own_snapshots() -> io::Result<()> {
 fn data_that_is_older_than_the_last_snapshot_is_noticed() -> io::Result<()> {
     let (_temp, source, target) = directories();
     let mut repository = open(&target, true)?;
-    let stamp = |(identity, epoch, generation)| Some(VolumeStamp { identity, epoch, generation });
-    repository.volume_stamp = stamp((1, 2, 5));
+    let data_version = |(identity, epoch, generation)| Some(DataVersion { identity, epoch, generation });
+    repository.data_version = data_version((1, 2, 5));
     back_up(&repository, &source);
     for (what, own, expected) in [
         ("at rest", (1, 2, 5), true),
@@ -77,7 +78,7 @@ fn data_that_is_older_than_the_last_snapshot_is_noticed() -> io::Result<()> {
         ("adopted", (1, 3, 1), true),
         ("another volume", (2, 0, 1), true),
     ] {
-        repository.volume_stamp = stamp(own);
+        repository.data_version = data_version(own);
         assert_eq!(repository.require_progress("data").is_ok(), expected, "{what}");
     }
     Ok(())

@@ -189,7 +189,7 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
     async fn perform(&mut self, command: Command, task: Option<&AssignedTask>, is_paused: bool) -> CommandOutcome {
         let mut run_state = self.executor.entry().run_state.subscribe();
         let pause_changed = async move { run_state.wait_for(|now| now.is_paused != is_paused).await.is_ok() };
-        let (request, options) = self.transition.as_ref().map(|it| (it.request, it.options)).unwrap_or_default();
+        let (request, options) = self.transition.as_ref().map(|transition| (transition.request, transition.options)).unwrap_or_default();
         tracing::debug!(?command, ?request, "next step");
         let work = self.executor.carry_out(command, &mut self.lifecycle, task, request, options);
         let work = async {

@@ -1,0 +1,109 @@
+//! The state of a service's rollout: the replacement of its tasks after an update or a rollback.
+//!
+//! It is stored in `Service.update_status`, with the states that clients of Docker's API know. Only this module
+//! translates between the two.
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{FailureAction, Service, ServiceRevision, ServiceSpec, UpdateConfig, UpdateState, UpdateStatus};
+
+use crate::defaults;
+
+/// The author of what the managers do without a request.
+pub const MANAGERS: &str = "managers";
+
+/// How far a rollout is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rollout {
+    /// It replaces tasks.
+    Running,
+    /// The remaining successors have no node or no address. It continues by itself.
+    Blocked,
+    /// New tasks have failed. It waits for the user.
+    Paused,
+    /// It has ended, or there was none.
+    Done,
+}
+
+impl Rollout {
+    /// The state of the rollout of a service.
+    pub fn of(service: &Service) -> Self {
+        Self::read(service.update_status())
+    }
+
+    /// The state that a status stores.
+    pub fn read(status: &UpdateStatus) -> Self {
+        match status.state() {
+            UpdateState::Updating | UpdateState::RollbackStarted => Self::Running,
+            UpdateState::Paused | UpdateState::RollbackPaused if status.completed_ns != 0 => Self::Blocked,
+            UpdateState::Paused | UpdateState::RollbackPaused => Self::Paused,
+            UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted => Self::Done,
+        }
+    }
+
+    /// Whether outdated tasks get successors.
+    pub fn is_active(self) -> bool {
+        matches!(self, Self::Running | Self::Blocked)
+    }
+
+    /// The status of a service whose rollout enters this state. `details` continue "update paused".
+    pub fn status(self, service: &Service, details: &str, now: UnixTime) -> UpdateStatus {
+        let (of_update, of_rollback, words) = match self {
+            Self::Running => (UpdateState::Updating, UpdateState::RollbackStarted, "in progress"),
+            Self::Blocked | Self::Paused => (UpdateState::Paused, UpdateState::RollbackPaused, "paused"),
+            Self::Done => (UpdateState::Completed, UpdateState::RollbackCompleted, "completed"),
+        };
+        let (state, what) = if is_rollback(service) { (of_rollback, "rollback") } else { (of_update, "update") };
+        UpdateStatus {
+            state: state.into(),
+            started_ns: if self == Self::Running { now.as_ns() } else { service.update_status().started_ns },
+            completed_ns: if matches!(self, Self::Blocked | Self::Done) { now.as_ns() } else { 0 },
+            message: format!("{what} {words}{details}"),
+        }
+    }
+}
+
+/// Whether an unfinished rollout returns to the previous specification.
+pub fn is_rollback(service: &Service) -> bool {
+    matches!(service.update_status().state(), UpdateState::RollbackStarted | UpdateState::RollbackPaused)
+}
+
+/// Whether a rollout of the present specification has begun. It may have ended.
+pub fn has_begun(service: &Service) -> bool {
+    service.update_status().state() != UpdateState::Unknown
+}
+
+/// Whether a rollout has ended, and was no rollback.
+pub fn is_completed_update(status: &UpdateStatus) -> bool {
+    status.state() == UpdateState::Completed
+}
+
+/// The status of a rollback that begins now.
+pub fn new_rollback(message: String, now: UnixTime) -> UpdateStatus {
+    UpdateStatus { state: UpdateState::RollbackStarted.into(), started_ns: now.as_ns(), completed_ns: 0, message }
+}
+
+/// Whether new tasks have failed in the rollout of a revision, so that it was paused or rolled back.
+pub fn has_failed(service: &Service, revision: &ServiceRevision) -> bool {
+    revision.result.as_ref().is_some_and(|status| match status.state() {
+        // A rollback that has created the revision began before it.
+        UpdateState::RollbackStarted => revision.revision < service.revision && status.started_ns > revision.at_ns,
+        _ => Rollout::read(status) == Rollout::Paused,
+    })
+}
+
+/// Whether tasks with an earlier specification have not worked, or their last rollout has not ended.
+pub fn has_failed_before(service: &Service, spec: &ServiceSpec) -> bool {
+    let is_alike = |other: &ServiceSpec| other.task == spec.task && other.endpoint == spec.endpoint;
+    let last = service.history.iter().find(|revision| revision.spec.as_ref().is_some_and(is_alike));
+    last.is_some_and(|deployment| deployment.was_down || deployment.result.as_ref().is_some_and(|end| Rollout::read(end) != Rollout::Done))
+}
+
+/// The settings with which the tasks of a service are replaced now, for any cause.
+pub fn config(service: &Service) -> UpdateConfig {
+    let spec = service.spec();
+    let mut config = defaults::update(if is_rollback(service) { spec.rollback.as_ref() } else { spec.update.as_ref() });
+    if service.undoes_failure && !is_rollback(service) && Rollout::of(service) != Rollout::Done {
+        config.set_failure_action(FailureAction::Rollback);
+    }
+    config
+}

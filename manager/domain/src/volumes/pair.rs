@@ -1,0 +1,205 @@
+//! The primary of volumes and their standby: what the two report, and whether the primary needs a lease.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_common::labels::Failover;
+use skep_proto::id::{NodeFactsId, NodeId};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Node, NodeState, Standby, StandbyFacts, StandbyReport, StandbyView, Volume, VolumeMove};
+use skep_state::State;
+
+use crate::nodes::{is_silent, node_name, node_state};
+use crate::volumes::copy_on;
+
+/// A copy that lags further behind its primary takes over only if the user says so.
+const MAX_LAG: Duration = Duration::from_secs(60);
+/// The age of a current copy, and the time in which managers notice a silent node.
+const NOTICE_TIME: Duration = Duration::from_secs(10);
+
+/// The volumes that have one standby copy.
+pub struct Pair<'a> {
+    state: &'a State,
+    /// The record with the latest epoch. The records differ if the log has refused a part of a round.
+    pub standby: &'a Standby,
+    /// By name; not empty.
+    pub volumes: Vec<&'a Volume>,
+    /// The latest report of the standby. Empty if it has sent none.
+    pub report: StandbyReport,
+}
+
+impl<'a> Pair<'a> {
+    /// All pairs of the cluster.
+    pub fn all(state: &'a State) -> impl Iterator<Item = Self> {
+        let mut by_id: BTreeMap<&str, Vec<&Volume>> = BTreeMap::new();
+        for volume in state.volumes_with_standby() {
+            if let Some(id) = standby_id(volume) {
+                by_id.entry(id).or_default().push(volume);
+            }
+        }
+        by_id.into_values().filter_map(move |volumes| Self::new(state, volumes))
+    }
+
+    /// The pair of a volume. `None`: it has no standby.
+    pub fn of(state: &'a State, volume: &Volume) -> Option<Self> {
+        let id = standby_id(volume)?;
+        let all = state.volumes_with_standby().map(Arc::as_ref);
+        Self::new(state, all.filter(|other| standby_id(other) == Some(id)).collect())
+    }
+
+    /// Like [`Pair::of`], if the standby has a complete copy that it can adopt.
+    pub fn adoptable(state: &'a State, volume: &Volume) -> Option<Self> {
+        // An adoption would take the node's own volume with that name.
+        let is_free = |pair: &Self| copy_on(state, &pair.standby.node_id, &volume.id).is_none();
+        Self::of(state, volume).filter(|pair| pair.content_at().is_some() && is_free(pair))
+    }
+
+    fn new(state: &'a State, volumes: Vec<&'a Volume>) -> Option<Self> {
+        let standby = volumes.iter().filter_map(|volume| volume.standby.as_ref()).max_by_key(|standby| standby.epoch)?;
+        let report =
+            facts(state, &standby.node_id, |facts| facts.copies.iter().find(|copy| copy.id == standby.id).cloned());
+        Some(Self { state, standby, volumes, report: report.unwrap_or_default() })
+    }
+
+    /// The names of the volumes.
+    pub fn names(&self) -> Vec<String> {
+        self.volumes.iter().map(|volume| volume.id.clone()).collect()
+    }
+
+    /// The running move or failover of the volumes.
+    pub fn moving(&self) -> Option<&'a VolumeMove> {
+        self.volumes.iter().filter_map(|volume| volume.moving.as_ref()).max_by_key(|record| record.phase)
+    }
+
+    /// The node whose data is copied, also after the switch of a move.
+    pub fn primary_id(&self) -> &'a str {
+        self.moving().map_or(&self.volumes[0].node_id, |record| &record.source_node_id)
+    }
+
+    /// The primary node. `None`: it was removed.
+    pub fn primary(&self) -> Option<Arc<Node>> {
+        self.state.node(NodeId::new(self.primary_id()))
+    }
+
+    /// The standby node. `None`: it was removed.
+    pub fn node(&self) -> Option<Arc<Node>> {
+        self.state.node(NodeId::new(&self.standby.node_id))
+    }
+
+    /// The name of the standby node for messages.
+    pub fn standby_name(&self) -> String {
+        node_name(self.state, &self.standby.node_id)
+    }
+
+    /// Whether the copy is at most five seconds old.
+    pub fn is_current(&self) -> bool {
+        self.report.is_current && self.node().is_some_and(|node| answers(&node))
+    }
+
+    /// A time before which the copy has all writes. `None`: it is not complete.
+    pub fn content_at(&self) -> Option<UnixTime> {
+        let node = self.node()?;
+        if !self.report.is_current {
+            return (self.report.content_ns != 0).then(|| UnixTime::from_ns(self.report.content_ns));
+        }
+        // The report has no time. It was true until shortly before the standby fell silent, or else it still is.
+        let changed = |node: &Node| node.meta().updated_at();
+        let known = match self.primary().filter(|_| answers(&node)) {
+            Some(primary) => self.volumes.iter().map(|volume| volume.meta().updated_at()).fold(changed(&primary), UnixTime::max),
+            None => changed(&node),
+        };
+        Some(known - NOTICE_TIME)
+    }
+
+    /// Since when the primary has asked for no lease.
+    pub fn silent_since(&self) -> Option<UnixTime> {
+        (self.report.silent_ns != 0).then(|| UnixTime::from_ns(self.report.silent_ns))
+    }
+
+    /// Whether the copy lacks little of what the primary can have written.
+    pub fn is_recent(&self, now: UnixTime) -> bool {
+        self.is_current() || self.content_at().is_some_and(|at| self.silent_since().unwrap_or(now).since(at) <= MAX_LAG)
+    }
+
+    /// Whether the primary needs a lease for all of the volumes, which makes an automatic failover safe.
+    pub fn is_fenced(&self) -> bool {
+        self.standby.is_fenced && self.volumes.iter().all(|volume| volume.standby.as_ref() == Some(self.standby))
+    }
+
+    /// Makes a new move to the standby the adoption of its copy.
+    pub fn promotion(&self, record: VolumeMove) -> VolumeMove {
+        let (source_node_id, standby_id) = (self.primary_id().to_owned(), self.standby.id.clone());
+        VolumeMove { adopt: true, to_subvolume: true, volumes: self.names(), source_node_id, standby_id, ..record }
+    }
+
+    /// Whether the managers can decide without either node. If not, the loss of the standby would stop the primary.
+    pub fn keeps_quorum(&self) -> bool {
+        has_quorum_without(self.state, self.primary_id()) && has_quorum_without(self.state, &self.standby.node_id)
+    }
+
+    /// The record after an epoch has begun, was confirmed, or has ended.
+    ///
+    /// Only a complaint of the primary ends an epoch for a fault, because it proves that the primary lives. To the
+    /// standby, a dead primary and a broken connection look the same.
+    pub fn with_next_epoch(&self, now: UnixTime) -> Standby {
+        let Standby { epoch, is_fenced, .. } = *self.standby;
+        // The loss of the primary must not end its epoch.
+        let is_useful = self.keeps_quorum() || epoch != 0 && !self.primary().is_some_and(|primary| answers(&primary));
+        let is_wanted = failover_of(self.volumes.iter().copied()) == Some(Failover::Auto) && is_useful;
+        let complains = facts(self.state, self.primary_id(), |facts| facts.unanswered_epochs.contains(&epoch));
+        let (epoch, is_fenced) = match epoch {
+            // The standby may have reported the end of the lease already.
+            _ if self.moving().is_some_and(|record| record.adopt) => (epoch, is_fenced),
+            0 if is_wanted && self.is_current() => (now.as_ns(), false),
+            _ if epoch == 0 || !is_wanted || complains => (0, false),
+            _ => (epoch, is_fenced || self.report.epoch == epoch),
+        };
+        let former = if self.is_current() { BTreeMap::new() } else { self.standby.former.clone() };
+        Standby { epoch, is_fenced, former, ..self.standby.clone() }
+    }
+}
+
+fn standby_id(volume: &Volume) -> Option<&str> {
+    volume.standby.as_ref().map(|standby| standby.id.as_str()).filter(|id| !id.is_empty())
+}
+
+/// What volumes that are tied together ask for. A user who wants to decide for one of them decides for all.
+pub fn failover_of<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Option<Failover> {
+    volumes.filter_map(Volume::wanted_failover).max()
+}
+
+/// Whether the daemon of a node sends its heartbeats.
+pub fn answers(node: &Node) -> bool {
+    node_state(node) == NodeState::Ready && !is_silent(node)
+}
+
+/// Whether the managers that are not down are a quorum without this node.
+pub(crate) fn has_quorum_without(state: &State, node_id: &str) -> bool {
+    let others = state.managers().filter(|manager| manager.id != node_id && node_state(manager) != NodeState::Down);
+    others.count() > state.managers().count() / 2 || state.managers().all(|manager| manager.id != node_id)
+}
+
+/// Why a node can be neither primary nor standby: the end of a sentence about it.
+pub fn unsupported_reason(state: &State, node: &Node) -> Option<String> {
+    if !crate::nodes::has_registered(node) {
+        return Some("has not connected yet".to_owned());
+    }
+    Some(facts(state, &node.id, |facts| facts.unsupported.clone())).filter(|reason| !reason.is_empty())
+}
+
+fn facts<T: Default>(state: &State, node_id: &str, read: impl FnOnce(&StandbyFacts) -> T) -> T {
+    state.node_facts(NodeFactsId::new(node_id)).and_then(|facts| facts.standby.as_ref().map(read)).unwrap_or_default()
+}
+
+/// What clients learn about the standby of a volume. `None`: it needs none.
+pub fn view(state: &State, volume: &Volume) -> Option<StandbyView> {
+    let Some(pair) = Pair::of(state, volume) else { return volume.wanted_failover().map(|_| StandbyView::default()) };
+    Some(StandbyView {
+        node_id: pair.standby.node_id.clone(),
+        hostname: pair.standby_name(),
+        is_current: pair.is_current(),
+        content_ns: pair.content_at().filter(|_| !pair.is_current()).unwrap_or_default().as_ns(),
+        is_automatic: pair.is_fenced(),
+    })
+}

@@ -1,0 +1,111 @@
+//! Revisions that the managers make without files: the stack as it runs, with another digest for some services.
+//!
+//! They are ordinary requests, whose document is read from the state. So they undo nothing that users have changed
+//! since the last deployment, such as a secret or a number of replicas. Their steps follow the dependencies as
+//! usual, and change nothing but digests (`manager/stacks/src/stack/apply.rs`).
+
+use std::collections::BTreeSet;
+
+use skep_proto::image;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{
+    ConfigSpec, DeployDecision, DeployStackRequest, Rights, SecretSpec, Stack, StackDocument, StackObject,
+    StackObjectKind as Kind, StackRevision,
+};
+use skep_state::State;
+use skep_domain::rollout::MANAGERS;
+
+use super::content::{self, FileVersion};
+use super::error::Error;
+use super::followed_images::is_companion;
+use super::history;
+use super::request::{Prepared, prepare};
+
+/// The names of the services that the files of the newest revision have.
+pub(crate) fn defined_services(state: &State, stack: &Stack) -> BTreeSet<String> {
+    defined(state, stack).services.iter().map(|service| service.name().to_owned()).collect()
+}
+
+/// Validates the next revision on the way to a new digest of an image name, for the `due_services` and their
+/// companions. Also returns whether it has the digest: a revision first records what users have changed, so that a
+/// rollback keeps that.
+///
+/// # Errors
+/// The revision is refused.
+pub(crate) fn create_automatic_revision(
+    state: &State,
+    stack: &Stack,
+    due_services: &BTreeSet<&str>,
+    (name, digest): (&str, &str),
+    rights: Option<Rights>,
+    now: UnixTime,
+    ids: &mut dyn FnMut() -> String,
+) -> Result<(Prepared, bool), Error> {
+    let defined = defined(state, stack);
+    let mut present = present(state, &defined);
+    let has_digest = content::is_same(defined, &present);
+    let note = if has_digest {
+        let services = present.services.iter_mut();
+        for service in services.filter(|service| due_services.contains(service.name()) || is_companion(service, name)) {
+            let task = service.spec.get_or_insert_default().task.get_or_insert_default();
+            image::set_digest(task.container.get_or_insert_default(), digest);
+        }
+        format!("new image {digest:.19} of {name}")
+    } else {
+        "adopted: the changes since the last deployment".to_owned()
+    };
+    let request = DeployStackRequest { document: Some(document(state, present)), note, rights, ..repeated(stack) };
+    let prepared = prepare(state, &request, MANAGERS, now, ids)?;
+    if prepared.answer.decision() != DeployDecision::Started {
+        let hint = format!("review the plan and deploy it manually: skep stack deploy {}", stack.id);
+        return Err(Error::refused("the deployment needs a confirmation", hint));
+    }
+    Ok((prepared, has_digest))
+}
+
+/// The content of the newest revision without its leftovers.
+fn defined(state: &State, stack: &Stack) -> StackRevision {
+    stack.newest().map(|newest| content::defined(state, newest)).unwrap_or_default()
+}
+
+/// The objects of a content as they are now.
+fn present(state: &State, defined: &StackRevision) -> StackRevision {
+    let objects: Vec<StackObject> = content::objects(defined).into_iter().map(|(object, _)| object).collect();
+    let mut present = StackRevision::default();
+    content::capture(state, &mut present, &objects, false);
+    for service in &mut present.services {
+        let stored = defined.services.iter().find(|stored| stored.name() == service.name());
+        service.depends_on = stored.map(|stored| stored.depends_on.clone()).unwrap_or_default();
+    }
+    present
+}
+
+fn document(state: &State, StackRevision { services, networks, files, .. }: StackRevision) -> StackDocument {
+    let networks = networks.into_iter().filter_map(|network| network.spec).collect();
+    let mut document = StackDocument { services, networks, ..StackDocument::default() };
+    for version in files.iter().filter_map(|file| FileVersion::by_id(state, file.kind(), &file.version_id)) {
+        let FileVersion { kind, annotations, data, templating, .. } = version;
+        let annotations = Some(annotations);
+        if kind == Kind::Secret {
+            document.secrets.push(SecretSpec { annotations, data, templating });
+        } else {
+            document.configs.push(ConfigSpec { annotations, data, templating });
+        }
+    }
+    document
+}
+
+/// A request with the commit and the settings with which the present content was deployed.
+fn repeated(stack: &Stack) -> DeployStackRequest {
+    let provenance = stack.newest().and_then(|newest| newest.provenance.as_ref());
+    let (keeps_failure, timeout_ns) = history::automatic_revision_settings(stack);
+    DeployStackRequest {
+        name: stack.id.clone(),
+        commit: provenance.map(|provenance| provenance.commit.clone()).unwrap_or_default(),
+        keeps_failure,
+        // No user watches the minutes after this deployment.
+        undoes_late_failure: !keeps_failure,
+        timeout_ns,
+        ..DeployStackRequest::default()
+    }
+}
