@@ -5,8 +5,7 @@
 //! actions, which the leader proposes to the managers' log. A new leader continues from the state, because the planner
 //! needs no other memory.
 //!
-//! [`assignment`] computes what each node receives, [`validate`] checks requests of clients, and [`untrusted`] the
-//! messages of nodes.
+//! [`assignment`] computes what each node receives.
 #![forbid(unsafe_code)]
 
 pub mod assignment;
@@ -19,7 +18,7 @@ pub mod rebalance;
 pub mod reports;
 mod retire;
 mod schedule;
-mod standby;
+pub mod standby;
 pub mod versions;
 mod slot_spec;
 

@@ -12,11 +12,16 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-features", &[]),
     ("skep-patterns", &["skep-budget"]),
     ("skep-proto", &[]),
+    ("skep-raft", &["skep-proto"]),
     ("skep-state", &["skep-proto"]),
-    ("skep-plan", &["skep-proto", "skep-state"]),
+    ("skep-domain", &["skep-proto", "skep-state"]),
+    ("skep-admission", &["skep-proto", "skep-state", "skep-domain"]),
+    ("skep-plan", &["skep-proto", "skep-state", "skep-domain", "skep-admission"]),
+    ("skep-stacks", &["skep-proto", "skep-state", "skep-domain", "skep-admission", "skep-plan"]),
+    ("skep-health", &["skep-proto", "skep-state", "skep-domain", "skep-admission", "skep-plan", "skep-stacks"]),
     ("skep-seeded", &[]),
-    ("skep-sim", &["skep-proto", "skep-state", "skep-plan", "skep-lifecycle"]),
-    ("skep-manager", &["skep-budget", "skep-proto", "skep-state", "skep-plan"]),
+    ("skep-sim", &["skep-proto", "skep-state", "skep-domain", "skep-admission", "skep-plan", "skep-stacks", "skep-health", "skep-lifecycle"]),
+    ("skep-manager", &["skep-budget", "skep-proto", "skep-raft", "skep-state", "skep-domain", "skep-admission", "skep-plan", "skep-stacks", "skep-health"]),
     ("skep-lifecycle", &["skep-proto"]),
     ("skep-tree", &["skep-budget"]),
     ("skep-transfer", &["skep-proto", "skep-tree"]),
@@ -27,11 +32,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-backup", &["skep-proto", "skep-engine", "skep-image", "skep-runtime", "skep-tree"]),
     (
         "skep-engine",
-        &["skep-proto", "skep-lifecycle", "skep-image", "skep-runtime", "skep-tree", "skep-netdrv", "skep-net-plan"],
+        &["skep-budget", "skep-proto", "skep-lifecycle", "skep-image", "skep-runtime", "skep-tree", "skep-netdrv", "skep-net-plan"],
     ),
     (
         "skep-worker",
         &[
+            "skep-tree",
             "skep-budget",
             "skep-proto",
             "skep-lifecycle",
@@ -66,7 +72,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-model",
             "skep-net-kernel",
             "skep-netdrv",
-            "skep-plan",
+            "skep-domain",
             "skep-proto",
             "skep-resolver",
             "skep-router",
@@ -81,7 +87,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-metrics",
             "skep-model",
             "skep-proto",
-            "skep-plan",
+            "skep-domain", "skep-admission",
             "skep-backup",
             "skep-engine",
             "skep-image",
@@ -94,6 +100,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "skep-daemon",
         &[
+            "skep-tree",
             "skep-api",
             "skep-model",
             "skep-doctor",
@@ -101,7 +108,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-proto",
             "skep-manager",
             "skep-state",
-            "skep-plan",
+            "skep-domain", "skep-admission", "skep-plan",
             "skep-worker",
             "skep-router",
             "skep-backup",
@@ -132,6 +139,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-migrate",
             "skep-patterns",
             "skep-runtime",
+            "skep-tree",
             "skep-resolver",
             "skep-router",
             "skep-tunnel",
@@ -150,7 +158,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-daemon",
             "skep-lab",
             "skep-net-plan",
-            "skep-plan",
+            "skep-domain", "skep-admission", "skep-plan",
             "skep-proto",
             "skep-resolver",
             "skep-state",
@@ -225,12 +233,20 @@ mod tests {
         }
     }
 
+    fn reaches(from: &str, to: &str) -> bool {
+        let next = ALLOWED.iter().find(|(name, _)| *name == from).map_or(&[][..], |(_, to)| to);
+        next.iter().any(|n| *n == to || reaches(n, to))
+    }
+
+    #[test]
+    fn the_api_and_raft_do_not_depend_on_the_planner() {
+        assert!(reaches("skep-api", "skep-admission"));
+        assert!(!reaches("skep-api", "skep-plan"));
+        assert!(!reaches("skep-raft", "skep-plan"));
+    }
+
     #[test]
     fn the_map_has_no_cycles() {
-        fn reaches(from: &str, to: &str) -> bool {
-            let next = ALLOWED.iter().find(|(name, _)| *name == from).map_or(&[][..], |(_, to)| to);
-            next.iter().any(|n| *n == to || reaches(n, to))
-        }
         for (name, _) in ALLOWED {
             assert!(!reaches(name, name), "{name}");
         }

@@ -109,7 +109,7 @@ pub(super) fn is_granted(state: &State, stack: &str, kind: GrantKind, matches: i
 }
 
 /// Whether a token with limited rights can deploy a stack, or could before its revocation.
-pub(crate) fn has_deploy_tokens(state: &State, stack: &str) -> bool {
+pub(super) fn has_deploy_tokens(state: &State, stack: &str) -> bool {
     records::record(state, stack).restricted
         || state.access_tokens().map(|token| token.rights()).any(|rights| {
             rights.role() >= AccessRole::Deploy

@@ -112,8 +112,8 @@ pub(crate) fn check_volumes(state: &State, spec: &ServiceSpec) -> Result<(), Hin
     Ok(())
 }
 
-/// Refuses a service's first use of a secret or config that has its stack's prefix, if a restricted stack with a shorter
-/// name has created it.
+/// Refuses a service's first use of a secret or config that has its stack's prefix, if a restricted stack with a
+/// shorter name has created it.
 pub(crate) fn check_files(state: &State, spec: &ServiceSpec, old: Option<&Service>) -> Result<(), Hinted> {
     let Some(stack) = spec.annotations().stack() else { return Ok(()) };
     let files = |spec: &ServiceSpec| -> Vec<Annotations> {

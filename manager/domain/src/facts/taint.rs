@@ -36,7 +36,7 @@ impl Taint {
     }
 
     /// The cause without its node, as in "disk full on 2 nodes".
-    pub(crate) fn cause(self) -> &'static str {
+    pub fn cause(self) -> &'static str {
         match self {
             Self::Memory => "memory pressure",
             Self::Isolated => "overlay network down",
@@ -99,7 +99,7 @@ fn worst(facts: &NodeFacts) -> Option<Taint> {
 }
 
 /// Whether a node with these facts can't start tasks.
-pub(crate) fn prevents_starts(facts: &NodeFacts) -> bool {
+pub fn prevents_starts(facts: &NodeFacts) -> bool {
     worst(facts).is_some_and(Taint::prevents_starts)
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn prevents_starts(facts: &NodeFacts) -> bool {
 ///
 /// The node may recover and start the task before it learns of the stop. So the task must tolerate a second one in its
 /// slot for a moment: it is no job, and has no data of its own.
-pub(crate) fn is_stuck(state: &State, service: &Service, task: &Task) -> bool {
+pub fn is_stuck(state: &State, service: &Service, task: &Task) -> bool {
     let is_starting = task.occupies_node() && task.observed() < TaskState::Running;
     let can_move = || {
         let has_data = state.spec_of(task).is_none_or(|spec| spec.container().exclusive_mounts().next().is_some());

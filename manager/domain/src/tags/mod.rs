@@ -1,12 +1,11 @@
 //! Image tags that services follow: what a registry is asked, and which digests were tried. `skep-stacks` decides when.
 
-pub(crate) mod attempts;
+pub mod attempts;
 
 use std::time::Duration;
 use std::fmt::Display;
 
 use skep_proto::v1::{AccessRole, Rights};
-use skep_proto::image;
 
 /// A question to a registry. All services with an equal one share a poll. It has no `Debug`, because it has a login.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,13 +26,13 @@ impl TagQuery {
     }
 
     /// For whom a registry's pause holds. Registries count by login, and a token must not stop the polls of others.
-    pub(super) fn account(&self) -> (String, String, Option<String>) {
+    pub fn account(&self) -> (String, String, Option<String>) {
         (registry(&self.image).to_owned(), self.auth.clone(), self.token_stack.clone())
     }
 }
 
 /// The registry of an image as `HOST[:PORT]`; empty: the default one.
-pub(super) fn registry(image: &str) -> &str {
+pub fn registry(image: &str) -> &str {
     registry_host(image).and(image.split('/').next()).unwrap_or_default()
 }
 

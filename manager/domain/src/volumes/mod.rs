@@ -38,11 +38,11 @@ mod data_versions;
 mod upkeep;
 mod views;
 pub mod swarm_backups;
-pub(crate) mod eligibility;
-pub(crate) mod pair;
-pub(crate) mod group;
-pub(crate) mod moves;
-pub(crate) mod move_error;
+pub mod eligibility;
+pub mod pair;
+pub mod group;
+pub mod moves;
+pub mod move_error;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,25 +51,25 @@ use skep_common::template;
 use skep_proto::v1::{ContainerSpec, MountType, NodeState, Task, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
-pub(crate) use backups::arguments_to_resume;
+pub use backups::arguments_to_resume;
 pub use backups::{confirmed_plan, note_plan};
 pub use binding::is_of_global;
-pub(crate) use binding::{Binding, Consumer, Reach, follows_data, has_numbered_volumes, reads_node_files};
+pub use binding::{Binding, Consumer, Reach, follows_data, has_numbered_volumes, reads_node_files};
 pub use check::{Finding, Findings, check};
-pub(crate) use check::{data_nodes, stay_with_data};
-pub(crate) use claims::{affected_nodes, claims};
-pub(crate) use explain::{utc, way_out};
-pub(crate) use mounters::Mounters;
-pub(crate) use records::{DirtyVolumes, record_task, run};
+pub use check::{data_nodes, stay_with_data};
+pub use claims::{affected_nodes, claims};
+pub use explain::{utc, way_out};
+pub use mounters::Mounters;
+pub use records::{DirtyVolumes, record_task, run};
 pub use reports::copies;
 use reports::is_lost;
-pub(crate) use reports::{copy_on, free_bytes, is_absent, retaining_nodes, retained_on};
+pub use reports::{copy_on, free_bytes, is_absent, retaining_nodes, retained_on};
 pub use restore::after_restore;
-pub(crate) use affinity::{FirstPlacement, VolumeAffinity, awaits_reports, has_data_outside, is_tied};
-pub(crate) use affinity_inputs::{AffinityInput, changed_inputs};
-pub(crate) use data_versions::mismatch;
+pub use affinity::{FirstPlacement, VolumeAffinity, awaits_reports, has_data_outside, is_tied};
+pub use affinity_inputs::{AffinityInput, changed_inputs};
+pub use data_versions::mismatch;
 pub use views::{RemovalError, VolumeProblem, list, problems, removal};
-pub(crate) use views::{divided, left_behind};
+pub use views::{divided, left_behind};
 
 /// The tasks that mount a volume on its node and have not ended, also prepared ones: a move has to replace these, too.
 pub fn users<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {
@@ -125,6 +125,6 @@ pub fn state_of(state: &State, volume: &Volume) -> VolumeState {
 }
 
 /// The volumes and directories of a node to which a container can write.
-pub(crate) fn written(container: &ContainerSpec) -> impl Iterator<Item = &str> {
+pub fn written(container: &ContainerSpec) -> impl Iterator<Item = &str> {
     container.exclusive_mounts().filter(|mount| !mount.read_only).map(|mount| mount.source.as_str())
 }

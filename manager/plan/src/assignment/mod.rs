@@ -1,6 +1,6 @@
 //! Computes what managers send to each node: its tasks with their secrets and configs, their networks and the ingress
 //! network, and the services on these networks. A node with a router also receives all routes with their keys. One that
-//! may run the containers of tokens also receives the addresses of all nodes. It receives nothing else.
+//! may run confined containers also receives the addresses of all nodes. It receives nothing else.
 //!
 //! [`NodeAssignments`] has the assignments that only one node receives. The content of a network (nodes, services and
 //! endpoints) is the same for all nodes on it, so a [`Delta`] encodes its changes once for all sessions. Called by the
@@ -13,7 +13,7 @@ mod delta;
 mod network;
 mod node;
 mod tasks;
-pub(crate) mod images;
+pub mod images;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -5,9 +5,8 @@
 //! certificate ([`crate::assignment`]), with which it also gets the root certificate that nodes trust now.
 
 use skep_proto::v1::{Cluster, Node};
-
-use crate::round::dirty::Straggler;
-use crate::round::draft::Draft;
+use skep_domain::round::draft::Draft;
+use skep_domain::round::dirty::Straggler;
 
 /// Whether a node needs another certificate, because another CA signs certificates now, or nodes trust another root.
 pub fn is_outdated(cluster: &Cluster, node: &Node) -> bool {

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use skep_proto::id::NodeId;
 use skep_proto::v1::{Node, NodeState};
 use skep_state::{Difference, State};
+use skep_domain::nodes::{has_registered, node_state};
+use skep_domain::facts::{Taint, taint};
 
 use super::usage;
-use crate::facts::{Taint, taint};
-use crate::nodes::{has_registered, node_state};
 
 /// The number of nodes that keep an image.
 const COPIES: usize = 2;

@@ -2,8 +2,8 @@
 
 pub(crate) mod copies;
 pub mod names;
-pub(crate) mod requests;
-mod usage;
+pub mod requests;
+pub mod usage;
 
 use std::collections::BTreeSet;
 

@@ -10,9 +10,9 @@ use skep_proto::id::ImageNameId;
 use skep_proto::image::tagged_name;
 use skep_proto::v1::{Action, ImageName, ImageNameChange, ImageNaming, NamedImage};
 use skep_state::State;
+use skep_admission::access::repository;
 
 use super::usage;
-use crate::access::repository;
 
 /// The most names in the state. A pipeline that tags each commit adds names for ever.
 pub const MAX_NAMES: usize = 2000;

@@ -11,9 +11,8 @@ use std::time::Duration;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{MovePhase, MoveReport, NodeState, VolumeMove};
-
-use super::MoveError;
-use super::records::absence;
+use skep_domain::volumes::move_error::MoveError;
+use skep_domain::volumes::moves::absence;
 
 /// The most passes while the users run. Each is a quarter smaller than the one before, or it is the last.
 const MAX_PASSES: u32 = 8;

@@ -24,7 +24,7 @@ pub(super) fn run(draft: &mut Draft<'_>, view: &State, service: &Service) -> boo
 }
 
 /// Whether a deployment of the service's stack is running.
-pub(crate) fn is_in_progress(state: &State, service: &Service) -> bool {
+pub fn is_in_progress(state: &State, service: &Service) -> bool {
     let stack = service.spec().annotations().stack().and_then(|name| state.stack(StackId::new(name)));
     stack.is_some_and(|stack| stack.deploying().is_some())
 }
@@ -40,7 +40,7 @@ fn is_taken(state: &State, service: &Service) -> bool {
 
 /// Whether a service has a task with the data that has not ended. As for the removal of a service, nothing waits for a
 /// node that is down.
-pub(crate) fn has_writing_task(state: &State, service: &Service, data: &str) -> bool {
+pub fn has_writing_task(state: &State, service: &Service, data: &str) -> bool {
     let running =
         state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal() && !is_lost(state, task));
     running.filter_map(|task| state.spec_of(task)).any(|spec| written(spec.container()).any(|own| own == data))

@@ -18,15 +18,15 @@
 mod budget;
 pub(crate) mod cron;
 mod effects;
-pub(crate) mod handover;
+pub mod handover;
 mod intent;
 mod job;
-pub(crate) mod restart;
+pub mod restart;
 pub mod runs;
 mod scale;
-pub(crate) mod settle;
+pub mod settle;
 mod step;
-pub(crate) mod unplaced;
+pub mod unplaced;
 mod verdict;
 
 use std::collections::BTreeSet;
@@ -37,7 +37,6 @@ use skep_proto::v1::{Service, service_spec::Mode};
 use skep_state::State;
 use skep_domain::services::slots::{Slot, Slots};
 use skep_domain::services::target::Target;
-use skep_domain::services::canonical::canonical;
 use skep_domain::round::draft::{Draft, PROVISIONAL, StepResult};
 use skep_domain::round::dirty::{Dirty, DirtyServices};
 use skep_domain::round::timers::ServiceTimers;

@@ -16,12 +16,12 @@ const SHORT_RUNS_WITHOUT_BACK_OFF: u32 = 2;
 const BACK_OFF_MIN: Duration = Duration::from_millis(500);
 const BACK_OFF_MAX: Duration = Duration::from_secs(30);
 /// A task that ran for less than this was a short run.
-pub(crate) const SHORT_RUN: Duration = Duration::from_secs(60);
+pub const SHORT_RUN: Duration = Duration::from_secs(60);
 /// Maximum number of restart times in a task. More restarts than this are rare in one window, because of the back-off.
 const MAX_TIMES: u64 = 1000;
 
 /// The delay before the restart of a task that ended by itself, or `None` if the policy allows none.
-pub(crate) fn delay_if_allowed(policy: &RestartPolicy, ended: &Task) -> Option<Duration> {
+pub fn delay_if_allowed(policy: &RestartPolicy, ended: &Task) -> Option<Duration> {
     let allowed = match policy.condition() {
         RestartCondition::Any => true,
         RestartCondition::OnFailure => ended.observed() != TaskState::Complete,
@@ -111,7 +111,7 @@ fn back_off(short_runs: u32) -> Duration {
 }
 
 /// How long a task that ended was running or being started.
-pub(crate) fn run_time(ended: &Task) -> Duration {
+pub fn run_time(ended: &Task) -> Duration {
     ended.meta().updated_at().since(ended.meta().created_at().max(ended.not_before()))
 }
 

@@ -11,36 +11,29 @@ use skep_common::labels::{Overlap, Schedule};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{JobRun, JobRunState, JobRuns, Service, Task, TaskState, service_spec::Mode};
 use skep_state::State;
+use skep_domain::services::slots::{Slot, SlotState, Slots, is_live};
+use skep_domain::services::target::Target;
+use skep_domain::round::draft::Draft;
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::services::jobs::{MAX_RUNNING, is_paused};
+use skep_domain::nodes::is_lost;
 
-use super::slots::is_live;
-use crate::nodes::is_lost;
 use crate::orchestrate::cron;
 use crate::orchestrate::effects::Ids;
 use crate::orchestrate::job;
 use crate::orchestrate::scale::is_open;
 use crate::orchestrate::settle::read_slots;
-use crate::orchestrate::slots::{Slot, SlotState, Slots};
-use crate::orchestrate::target::Target;
 use crate::retire::deregistration::stop;
-use crate::round::draft::Draft;
-use crate::round::slot_key::SlotKey;
 use crate::schedule::why_no_node;
 
 /// Number of runs that are kept after their end.
 const MAX_ENDED: usize = 20;
-/// Maximum number of runs at the same time. More show that the job takes longer than the time between its runs.
-pub(crate) const MAX_RUNNING: usize = 10;
 /// Characters of an error that are kept.
 const MAX_MESSAGE: usize = 300;
 /// Restarts of a task in one run, if the restart policy has no limit: otherwise the run would never end.
 const MAX_RESTARTS: u64 = 5;
 /// A decision that is this far in the future was made with a wrong clock.
 const WRONG_CLOCK: Duration = Duration::from_secs(3600);
-
-/// Whether the job is scaled to 0, so that no run starts.
-pub fn is_paused(service: &Service) -> bool {
-    matches!(service.spec().mode, Some(Mode::ReplicatedJob(job)) if job.total_completions == 0)
-}
 
 /// The input of the decision about new runs.
 #[derive(Debug, Clone, Copy)]
@@ -205,7 +198,7 @@ fn time_out(draft: &mut Draft<'_>, schedule: &Schedule, slots: &Slots<'_>, run: 
         return false;
     }
     (run.state, run.ended_ns) = (JobRunState::Failed.into(), draft.now.as_ns());
-    run.message = format!("it has reached its time limit of {limit}");
+    run.message = format!("it reached its time limit of {limit}");
     run.task_id = slots.values().find_map(|slot| slot.current).map(|task| task.id.clone()).unwrap_or_default();
     true
 }
@@ -247,10 +240,10 @@ fn start(runs: &mut JobRuns, overlap: Overlap, due: Option<UnixTime>, request: R
     let running = runs.running().count();
     match overlap {
         Overlap::Skip if running > 0 => {
-            return leave_out(runs, JobRunState::Skipped, due, "the run before it had not ended", request);
+            return leave_out(runs, JobRunState::Skipped, due, "the previous run was still running", request);
         }
         Overlap::Allow if running >= MAX_RUNNING => {
-            let why = format!("{MAX_RUNNING} other runs had not ended");
+            let why = format!("{MAX_RUNNING} other runs were still running");
             return leave_out(runs, JobRunState::Skipped, due, &why, request);
         }
         Overlap::Replace => {

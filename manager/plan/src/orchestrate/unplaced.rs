@@ -33,7 +33,7 @@ enum SlotProgress<'a> {
 
 /// The first tasks that have no node. Empty while anything else still changes, or a node is about to become
 /// suitable: clients take this as the result of a change.
-pub(crate) fn unplaced_tasks(state: &State, service: &Service) -> Vec<TaskProgress> {
+pub fn unplaced_tasks(state: &State, service: &Service) -> Vec<TaskProgress> {
     let waits = Rollout::of(service) == Rollout::Blocked;
     if !waits && Rollout::of(service) != Rollout::Done {
         return Vec::new();

@@ -21,7 +21,7 @@ use super::surplus;
 use crate::orchestrate::settle::STOP_TIMEOUT;
 
 /// How long a changed service may make no progress: enough to fetch a large image.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_mins(15);
+pub const STALL_TIMEOUT: Duration = Duration::from_mins(15);
 /// How long tasks may wait for room that is expected soon.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A task has no node for a moment while its predecessor ends.
@@ -129,21 +129,21 @@ pub(crate) fn is_given_up(state: &State, service: &Service, task: &Task, since: 
 }
 
 /// The last step of a task. Not the changes of a running one: its node could report them for ever.
-pub(crate) fn last_event(task: &Task) -> UnixTime {
+pub fn last_event(task: &Task) -> UnixTime {
     let ended = if task.observed().is_terminal() { task.meta().updated_at() } else { UnixTime::EPOCH };
     let start = task.meta().created_at().max(task.not_before());
     start.max(task.serving_since().min(start + STALL_TIMEOUT)).max(task.deregistered_at()).max(ended)
 }
 
 /// The tasks in service. A successor that a drain prepares says nothing about a change.
-pub(crate) fn live<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+pub fn live<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Task> {
     let tasks = state.tasks_of_service(service.id()).map(Arc::as_ref);
     let tasks = tasks.filter(|task| is_live(task));
     tasks.filter(|task| !task.is_prepared() || task.replaces().cause() == ReplacementCause::Update)
 }
 
 /// For each task that does not work yet, the failures before it. `since`: the time of the change, if there is one.
-pub(crate) fn failures<'a>(
+pub fn failures<'a>(
     state: &'a State,
     service: &'a Service,
     since: Option<UnixTime>,
@@ -168,12 +168,12 @@ fn failures_in_slot(state: &State, task: &Task, since: UnixTime) -> u64 {
 }
 
 /// So many failures in a slot fail a change. A restart policy with more attempts than [`CRASH_LOOP`] gets them.
-pub(crate) fn max_failures(service: &Service) -> u64 {
+pub fn max_failures(service: &Service) -> u64 {
     CRASH_LOOP.max(service.spec().task().restart().max_attempts.saturating_add(1))
 }
 
 /// A task that gets requests although it has a failed check, and when that fails a change. `timeout`: the user's own.
-pub(crate) fn task_with_failed_check<'a>(
+pub fn task_with_failed_check<'a>(
     state: &'a State,
     service: &'a Service,
     timeout: Option<Duration>,
@@ -185,13 +185,13 @@ pub(crate) fn task_with_failed_check<'a>(
 }
 
 /// Tasks that a change keeps are verified already. Their nodes get until then to apply it, and to probe new ports.
-pub(crate) fn applied_at(service: &Service) -> UnixTime {
+pub fn applied_at(service: &Service) -> UnixTime {
     let period = if has_other_ports(service) { defaults::MONITOR } else { rollout::config(service).monitor() };
     changed_at(service) + period.min(defaults::MONITOR)
 }
 
 /// Whether the last change has changed the ports of the containers at which requests arrive.
-pub(crate) fn has_other_ports(service: &Service) -> bool {
+pub fn has_other_ports(service: &Service) -> bool {
     let targets = |spec: &ServiceSpec| -> BTreeSet<_> {
         let routed = spec.task_http_port().map(|port| (port, Protocol::Tcp.into()));
         spec.endpoint().ports.iter().map(|port| (port.target_port, port.protocol)).chain(routed).collect()

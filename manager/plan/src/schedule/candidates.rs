@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 
 use skep_proto::id::{NetworkId, OwnedServiceId};
+use skep_domain::constraint::Class;
 
 use super::explain::Refusals;
 use super::group::{Group, Needs};
 use super::place::{ClassNodes, Search};
 use super::spread::Ranking;
 use super::table::NodeTable;
-use crate::constraint::Class;
 
 /// The number of indexes of each kind that are kept. Each needs up to 200 bytes for a node.
 pub(super) const MAX_INDEXES: usize = 32;

@@ -19,7 +19,7 @@ mod spread;
 mod table;
 mod vacancies;
 mod waiting;
-pub(crate) mod arrivals;
+mod arrivals;
 
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;

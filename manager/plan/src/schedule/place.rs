@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use skep_domain::constraint::Class;
+
 use super::column::{Column, exchange};
 use super::table::{NodeTable, Position, Refusal};
-use crate::constraint::Class;
 
 /// Orders nodes by their numbers of tasks.
 type LoadKey = (u32, Position);

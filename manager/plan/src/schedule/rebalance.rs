@@ -10,11 +10,11 @@ use std::sync::Arc;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Relocation, Task};
 use skep_state::State;
+use skep_domain::constraint::spread_value;
 
 use super::group::{Group, group_of};
 use super::table::NodeTable;
 use super::vacancies::booked_table;
-use crate::constraint::spread_value;
 
 /// Maximum number of tasks that one request relocates because of the load of nodes. The search for each looks at all
 /// nodes.

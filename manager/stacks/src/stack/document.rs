@@ -57,7 +57,7 @@ pub(super) fn read(
     }
     let secrets = secrets.iter().map(|spec| Secret { spec: Some(spec.clone()), ..Secret::default() });
     let configs = configs.iter().map(|spec| Config { spec: Some(spec.clone()), ..Config::default() });
-    let kept: Vec<StackFile> = stack.deployments.iter().flat_map(|kept| content::of(state, kept).files).collect();
+    let kept: Vec<StackFile> = stack.deployments.iter().flat_map(|revision| content::of(state, revision).files).collect();
     let mut versions = Vec::new();
     for mut given in secrets.map(FileVersion::of_secret).chain(configs.map(FileVersion::of_config)) {
         given.annotations.set_stack(&stack.id);

@@ -59,15 +59,15 @@ use skep_plan::versions::STAGING_TIME;
 
 pub(crate) use automatic_revision::{create_automatic_revision, defined_services};
 use batch::StepBatch;
-pub(crate) use content::missing_services;
+pub use content::missing_services;
 pub use deploy::monitored_until;
 pub use error::Error;
-pub(crate) use history::failed_request;
+pub use history::failed_request;
 pub use removal::remove;
 pub use request::{Prepared, prepare};
 pub use times::RoundTimes;
 pub use view::{list, view};
-pub(crate) use monitoring::MONITORING_PERIOD;
+pub use monitoring::MONITORING_PERIOD;
 
 /// The next steps of all stacks.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -12,7 +12,7 @@
 //! 4. What waits or fails is a condition (`manager/health/src/conditions/tags.rs`).
 
 mod deployment;
-pub(crate) mod following;
+pub mod following;
 mod polls;
 
 pub use deployment::{deploy, due};

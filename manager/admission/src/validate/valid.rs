@@ -1,0 +1,127 @@
+//! Specifications that validation has accepted. Stored services are made from these only.
+//!
+//! Specifications in the state were accepted by the version that wrote them. They are read with the getters of
+//! `skep-proto`, and not validated again: a rule that a later version adds applies to the next change of a service.
+
+use std::ops::Deref;
+
+use skep_proto::id::ServiceId;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Service, ServiceRevision, ServiceSpec};
+use skep_domain::services::canonical::{is_same_task, replaces_tasks, same_meaning};
+use skep_domain::rollout::{Rollout, self};
+
+/// Maximum number of earlier specifications that a service keeps.
+const MAX_HISTORY: usize = 9;
+
+/// A specification that was checked and completed. Only validation makes one.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Valid<T>(pub(super) T);
+
+impl<T> Deref for Valid<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<T> Valid<T> {
+    /// The specification itself.
+    pub fn into_inner(self) -> T {
+        self.0
+    }
+}
+
+/// The earlier specifications of a service once its present one is replaced.
+pub fn history(service: &Service) -> Vec<ServiceRevision> {
+    std::iter::once(service.present_revision()).chain(service.history.iter().cloned()).take(MAX_HISTORY).collect()
+}
+
+/// A specification without the ids of its secrets and configs, and these ids.
+fn split_versions(spec: &ServiceSpec) -> (ServiceSpec, Vec<String>) {
+    let (mut spec, mut ids) = (spec.clone(), Vec::new());
+    for container in spec.task.iter_mut().flat_map(|task| &mut task.container) {
+        ids.extend(container.secrets.iter_mut().map(|used| std::mem::take(&mut used.secret_id)));
+        ids.extend(container.configs.iter_mut().map(|used| std::mem::take(&mut used.config_id)));
+    }
+    (spec, ids)
+}
+
+/// Whether `next` belongs to the same deployment as the service's change to new versions of secrets or configs.
+/// `docker stack deploy` updates these first and the service afterwards, and a rollback has to undo both.
+fn continues_deployment(service: &Service, next: &ServiceSpec) -> bool {
+    let is_open = service.update_status.is_none() || is_updating(service);
+    let Some(previous) = service.previous_spec.as_ref().filter(|_| is_open && !service.is_job()) else { return false };
+    let [(before, old), (now, new), (_, kept)] = [previous, service.spec(), next].map(split_versions);
+    before == now && old != new && new.iter().all(|id| old.contains(id) || kept.contains(id))
+}
+
+/// Whether an update is unfinished and `next` replaces no task, for example because it only scales the service. The
+/// previous specification then has to stay: otherwise a rollback would replace working tasks with the failed version.
+fn continues_update(service: &Service, next: &ServiceSpec) -> bool {
+    is_updating(service)
+        && !replaces_tasks(service.spec(), next)
+        && service.previous_spec.as_ref().is_some_and(|previous| replaces_tasks(previous, next))
+}
+
+/// Whether a rollout is unfinished, and is no rollback.
+fn is_updating(service: &Service) -> bool {
+    Rollout::of(service) != Rollout::Done && !rollout::is_rollback(service)
+}
+
+/// Whether an unfinished rollout stays as it is, because `next` changes neither tasks nor their placement. A request
+/// that changes nothing at all resumes the rollout.
+fn keeps_rollout(service: &Service, next: &ServiceSpec) -> bool {
+    Rollout::of(service) != Rollout::Done
+        && !same_meaning(service.spec(), next)
+        && !replaces_tasks(service.spec(), next)
+        && service.spec().task().placement() == next.task().placement()
+}
+
+impl Valid<ServiceSpec> {
+    /// A new service with this specification.
+    pub fn into_service(self, id: &ServiceId, created_by: &str) -> Service {
+        Service { id: id.to_string(), spec: Some(self.0), changed_by: created_by.to_owned(), ..Service::default() }
+    }
+
+    /// The service with this specification instead of its own, which is kept as the previous one. `changed_by`: see
+    /// [`Service`].
+    pub fn update(mut self, service: &Service, changed_by: &str) -> Service {
+        // Each change of the stored specification of its tasks runs a job again.
+        if service.is_job() && is_same_task(service.spec().task(), self.0.task()) {
+            self.0.task.clone_from(&service.spec().task);
+        }
+        let is_same = service.spec.as_ref() == Some(&self.0);
+        let keeps_rollout = keeps_rollout(service, &self.0);
+        let continues = continues_deployment(service, &self.0) || continues_update(service, &self.0);
+        let (previous_spec, previous_spec_version) = if continues {
+            (service.previous_spec.clone(), service.previous_spec_version)
+        } else {
+            (service.spec.clone(), service.spec_version)
+        };
+        Service {
+            revision: service.revision + u64::from(!is_same),
+            history: if is_same { service.history.clone() } else { history(service) },
+            has_run: service.has_run && service.spec().task() == self.0.task() && service.spec().mode == self.0.mode,
+            spec: Some(self.0),
+            previous_spec,
+            previous_spec_version,
+            // The history shows the result of the revision.
+            update_status: service
+                .update_status
+                .clone()
+                .filter(|status| keeps_rollout || (is_same && rollout::is_completed_update(status))),
+            failed_revision: 0,
+            undoes_failure: service.undoes_failure && continues,
+            changed_by: if is_same { &service.changed_by } else { changed_by }.to_owned(),
+            ..service.clone()
+        }
+    }
+
+    /// Like [`Self::update`], for a user who asked for the previous specification.
+    pub fn roll_back(self, service: &Service, changed_by: &str, now: UnixTime) -> Service {
+        let status = rollout::new_rollback("manually requested rollback".to_owned(), now);
+        Service { update_status: Some(status), ..self.update(service, changed_by) }
+    }
+}

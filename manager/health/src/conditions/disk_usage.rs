@@ -1,0 +1,61 @@
+//! Names what uses the disk of a node that is under pressure.
+//!
+//! Each consumer has a condition of its own, about its service or volume. So a token sees only those of its stacks.
+
+use skep_proto::id::{ServiceId, TaskId};
+use skep_proto::v1::{ConditionKind, DiskConsumer, DiskConsumerKind, DiskFault, Node};
+use skep_state::State;
+
+use super::finding::Finding;
+use super::nodes::size;
+use super::subjects;
+
+/// A finding for each consumer that still exists.
+pub(super) fn consumers(state: &State, node: &Node, disk: &DiskFault) -> Vec<Finding> {
+    let describe = |consumer: &DiskConsumer| {
+        let usage = usage(consumer, node, disk.inodes);
+        match consumer.kind() {
+            DiskConsumerKind::Volume => Some(of_volume(state, &consumer.name, &usage)),
+            DiskConsumerKind::WritableLayer => of_container(state, node, consumer, &usage, "writable layer"),
+            DiskConsumerKind::Logs => of_container(state, node, consumer, &usage, "log"),
+        }
+    };
+    disk.consumers.iter().filter_map(describe).collect()
+}
+
+/// For example: `uses 12 GB on n2 and is growing (+300 MB since the disk ran low)`.
+fn usage(consumer: &DiskConsumer, node: &Node, counts_inodes: bool) -> String {
+    let amount = |number: u64| if counts_inodes { format!("{number} inodes") } else { size(number) };
+    let bound = if consumer.partial { "at least " } else { "" };
+    let usage = format!("uses {bound}{} on {}", amount(consumer.used), node.name());
+    match consumer.growth {
+        0 => usage,
+        growth => format!("{usage} and is growing (+{} since the disk ran low)", amount(growth)),
+    }
+}
+
+fn of_volume(state: &State, name: &str, usage: &str) -> Finding {
+    let subject = subjects::volume(state, name);
+    let stack = if subject.stack.is_empty() { String::new() } else { format!(" of stack {}", subject.stack) };
+    Finding::new(&subject, ConditionKind::DiskUsage, format!("volume {name}{stack} {usage}"))
+        .hint(format!("delete files in the volume, or move it to a node with more space: skep volume move {name} NODE"))
+}
+
+/// `None`: the task or its service was removed.
+fn of_container(state: &State, node: &Node, consumer: &DiskConsumer, usage: &str, part: &str) -> Option<Finding> {
+    if consumer.task_id.is_empty() {
+        let container = format!("{:.12}", consumer.name);
+        let message = format!("the {part} of container {container} {usage}");
+        let hint = format!("if you don't need the container, remove it on {}: skep rm --force {container}", node.name());
+        return Some(Finding::new(&subjects::node(node), ConditionKind::DiskUsage, message).hint(hint));
+    }
+    let task = state.task(TaskId::new(&consumer.task_id))?;
+    let service = state.service(ServiceId::new(&task.service_id))?;
+    let message = format!("the {part} of task {} {usage}", subjects::task_name(state, &service, &task));
+    let hint = if consumer.kind() == DiskConsumerKind::Logs {
+        format!("log less, or lower the limit: skep service update --log-opt max-size=10m {}", service.name())
+    } else {
+        format!("delete files in the container, or stop the service: skep service rm {}", service.name())
+    };
+    Some(Finding::new(&subjects::service(&service), ConditionKind::DiskUsage, message).hint(hint))
+}

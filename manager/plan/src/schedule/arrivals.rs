@@ -1,0 +1,25 @@
+//! Tells the scheduler which tasks will follow their volumes.
+
+use std::sync::Arc;
+
+use skep_proto::id::NodeId;
+use skep_proto::v1::{MovePhase, Task};
+use skep_state::State;
+use skep_domain::volumes::group::VolumeGroup;
+use skep_domain::volumes::moves::active;
+use skep_domain::volumes::Mounters;
+
+/// The newest task of each slot whose volumes are being copied, with the node on which the slot will need room.
+pub(crate) fn arrivals(state: &State) -> Vec<(Arc<Task>, &NodeId)> {
+    let (mounters, mut arrivals) = (Mounters::new(state), Vec::new());
+    let records = active(state).into_values().map(|active| active.record);
+    for record in records.filter(|record| !record.adopt && record.phase() < MovePhase::Switched) {
+        let group = VolumeGroup::exactly(state, &mounters, &record.volumes);
+        for (service, slot) in group.slots() {
+            let tasks = state.tasks_of_slot(service.id(), slot).filter(|task| !task.observed().is_terminal());
+            let newest = tasks.max_by_key(|task| task.meta().created_ns);
+            arrivals.extend(newest.map(|task| (Arc::clone(task), NodeId::new(&record.target_node_id))));
+        }
+    }
+    arrivals
+}
