@@ -1,4 +1,4 @@
-//! What the containers of a token's stack reach only with a grant. Managers check the grants, and nodes apply them.
+//! What the containers of a restricted stack reach only with a grant. Managers check the grants, and nodes apply them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,8 +24,6 @@ pub const METADATA: [IpNet; 10] = [
 
 /// The most addresses that a node reports as its own: a whole /24.
 pub const MAX_NODE_ADDRESSES: usize = 256;
-/// The most next hops of a confined container at a time: more than a stack has tasks by default.
-pub const MAX_NEXT_HOPS: u32 = 256;
 
 /// The destinations that were granted to a stack.
 pub type Reach = BTreeSet<Destination>;

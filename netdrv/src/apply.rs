@@ -480,7 +480,7 @@ fn filter(flush: &Flush) -> Filter {
     Filter {
         v6: flush.family == Family::Ip6,
         protocol: flush.protocol.map(|p| p.number()),
-        original: Tuple { source: flush.source, destination, destination_port: flush.port, ..Tuple::default() },
+        original: Tuple { destination, destination_port: flush.port, ..Tuple::default() },
         reply: Tuple { source: flush.endpoint, ..Tuple::default() },
     }
 }

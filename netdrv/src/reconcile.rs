@@ -215,8 +215,6 @@ impl Reconciler {
         if resync == Resync::Scheduled || !self.cached.contains_key(&NamespaceId::Host) {
             self.kernel.bridged = self.setting("net/bridge/bridge-nf-call-iptables").await? == 1;
         }
-        let max_tracked_connections =
-            if self.desired.confined.is_empty() { 0 } else { self.setting("net/netfilter/nf_conntrack_max").await? };
         let desired = self.desired.clone();
         let (sandboxes, complete) = self.lease(&observed, &mut failures);
         let facts = Facts {
@@ -225,7 +223,6 @@ impl Reconciler {
             sandboxes,
             slots: self.addresses.slots.clone(),
             bridged: self.kernel.bridged,
-            max_tracked_connections,
             router: self.is_router(observed.get(&NamespaceId::Host)).await?,
             limits: paths::limits(&desired, &self.kernel.narrow_paths),
         };

@@ -40,14 +40,14 @@ impl Stack {
 impl StackGrants {
     /// The quota that an administrator has set. `u64::MAX`: no limit.
     pub fn quota(&self, kind: QuotaKind) -> Option<u64> {
-        self.quotas.iter().find(|quota| quota.kind() == kind).map(|quota| quota.limit)
+        self.quotas.iter().find(|quota| quota.kind == i32::from(kind)).map(|quota| quota.limit)
     }
 }
 
 impl StackPolicy {
     /// The quota that an administrator has set. `u64::MAX`: no limit.
     pub fn quota(&self, kind: QuotaKind) -> Option<u64> {
-        self.quotas.iter().find(|quota| quota.kind() == kind).map(|quota| quota.limit)
+        self.quotas.iter().find(|quota| quota.kind == i32::from(kind)).map(|quota| quota.limit)
     }
 }
 

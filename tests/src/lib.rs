@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use parking_lot::{Mutex, MutexGuard};
+use skep_lab::disk::FileSystem;
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Lab, Plan, Stage, leftovers};
 
@@ -77,6 +78,13 @@ impl Cluster {
         Self::swarm(what, nodes, managers, Some(size), ClusterPermit::wait())
     }
 
+    /// A swarm of managers without images, each with a data disk of `size` bytes.
+    pub fn on_file_system(what: &str, managers: usize, file_system: FileSystem, size: u64) -> Result<Self> {
+        let (name, disk) = (lab_name(what), Some(size));
+        let plan = Plan { name, nodes: managers, managers, stage: Stage::Swarm, disk, virtual_machines: false };
+        Self::build_with(plan, &[], file_system, ClusterPermit::wait())
+    }
+
     /// Another cluster at the same time.
     pub fn another(&self, what: &str, nodes: usize, managers: usize) -> Result<Self> {
         Self::swarm(what, nodes, managers, None, Rc::clone(&self.permit))
@@ -101,16 +109,16 @@ impl Cluster {
     pub fn behind_nat(what: &str, nodes: usize, managers: usize, behind_nat: &[&str]) -> Result<Self> {
         let plan =
             Plan { name: lab_name(what), nodes, managers, stage: Stage::Swarm, disk: None, virtual_machines: false };
-        Self::build_behind_nat(plan, behind_nat, ClusterPermit::wait())
+        Self::build_with(plan, behind_nat, FileSystem::Ext4, ClusterPermit::wait())
     }
 
     fn build(plan: Plan, permit: Rc<ClusterPermit>) -> Result<Self> {
-        Self::build_behind_nat(plan, &[], permit)
+        Self::build_with(plan, &[], FileSystem::Ext4, permit)
     }
 
-    fn build_behind_nat(plan: Plan, behind_nat: &[&str], permit: Rc<ClusterPermit>) -> Result<Self> {
+    fn build_with(plan: Plan, behind_nat: &[&str], file_system: FileSystem, permit: Rc<ClusterPermit>) -> Result<Self> {
         let behind_nat = behind_nat.iter().map(ToString::to_string).collect();
-        match Lab::up_behind_nat(&plan, &behind_nat, &artifact("skep")?, &mut |_| {}) {
+        match Lab::up_with(&plan, &behind_nat, file_system, &artifact("skep")?, &mut |_| {}) {
             Ok(lab) => Ok(Self { lab, name: plan.name, permit }),
             Err(error) => {
                 if let Ok(lab) = Lab::open(&plan.name) {

@@ -61,8 +61,6 @@ pub enum Feature {
     Nat,
     /// The kernel tracks connections, so that replies are translated back.
     ConnectionTracking,
-    /// nftables counts the connections of a stack.
-    ConnectionLimit,
     /// nftables selects the task that receives a connection.
     Numgen,
     /// nftables filters the frames that leave through a link.

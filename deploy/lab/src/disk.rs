@@ -1,4 +1,4 @@
-//! Data disks of limited size: an ext4 file system in a sparse file, mounted on a node's data directory. The mount
+//! Data disks of limited size: a file system in a sparse file, mounted on a node's data directory. The mount
 //! belongs to the machine and ends with it; the file stays until the lab is taken down, as a disk does.
 
 use std::fs::{self, File};
@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
 
 use crate::layout::Layout;
 use crate::machine::Init;
@@ -26,6 +27,16 @@ const RELEASE_DEADLINE: Duration = Duration::from_secs(20);
 /// How long making or mounting a file system may take.
 const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
 
+/// The file system of the data disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum FileSystem {
+    /// Supports all faults of the lab.
+    #[default]
+    Ext4,
+    /// Needs `mkfs.btrfs`. Not for virtual machines, or [`Lab::cut_power`].
+    Btrfs,
+}
+
 impl Lab {
     /// Gives a machine that was just turned on its data disk.
     pub(crate) fn attach_disk(&self, node: &str, machine: &Init) -> Result<()> {
@@ -33,7 +44,7 @@ impl Lab {
         let (file, at) = (self.layout.disk_file(node), self.layout.node_data_dir(node));
         fs::create_dir_all(&at)?;
         if !file.exists() {
-            format(&file, size).with_context(|| format!("the data disk of {node} can't be made"))?;
+            format(&file, size, self.record.file_system).with_context(|| format!("the data disk of {node} can't be made"))?;
         }
         // Mounting a file system twice would damage it.
         until(RELEASE_DEADLINE, "the end of the disk's last mount", || (!is_in_use(&file)).then_some(()))?;
@@ -134,12 +145,16 @@ pub(crate) fn thaw(layout: &Layout, machine: &Init) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn format(file: &Path, size: u64) -> Result<()> {
+pub(crate) fn format(file: &Path, size: u64, file_system: FileSystem) -> Result<()> {
     let new = file.with_extension("new");
     File::create(&new)?.set_len(size)?;
-    let mut mkfs = Command::new("mkfs.ext4");
-    // No blocks that only root may use: the daemon is root.
-    mkfs.args(["-q", "-F", "-m", "0", "-E", "lazy_itable_init=0,lazy_journal_init=0"]).arg(&new);
+    let (binary, options): (_, &[&str]) = match file_system {
+        // No blocks that only root may use: the daemon is root.
+        FileSystem::Ext4 => ("mkfs.ext4", &["-F", "-m", "0", "-E", "lazy_itable_init=0,lazy_journal_init=0"]),
+        FileSystem::Btrfs => ("mkfs.btrfs", &[]),
+    };
+    let mut mkfs = Command::new(binary);
+    mkfs.arg("-q").args(options).arg(&new);
     run(mkfs)?;
     Ok(fs::rename(new, file)?)
 }

@@ -89,6 +89,8 @@ struct Record {
     /// Bytes of each node's data disk.
     #[serde(default)]
     disk: Option<u64>,
+    #[serde(default)]
+    file_system: disk::FileSystem,
     /// The nodes are virtual machines.
     #[serde(default)]
     virtual_machines: bool,
@@ -119,6 +121,17 @@ impl Lab {
     pub fn up_behind_nat(
         plan: &Plan,
         behind_nat: &BTreeSet<String>,
+        exe: &Path,
+        say: &mut dyn FnMut(&str),
+    ) -> Result<Self> {
+        Self::up_with(plan, behind_nat, disk::FileSystem::default(), exe, say)
+    }
+
+    /// Like [`Lab::up_behind_nat`], with a file system for the data disks of a new lab.
+    pub fn up_with(
+        plan: &Plan,
+        behind_nat: &BTreeSet<String>,
+        file_system: disk::FileSystem,
         exe: &Path,
         say: &mut dyn FnMut(&str),
     ) -> Result<Self> {
@@ -153,6 +166,7 @@ impl Lab {
             stage: plan.stage,
             swarm_made: false,
             disk: plan.disk,
+            file_system,
             virtual_machines: plan.virtual_machines,
             binaries: BTreeMap::new(),
             behind_nat: behind_nat.clone(),

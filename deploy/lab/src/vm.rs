@@ -225,7 +225,7 @@ impl Lab {
         let disk = layout.disk_file(node);
         if !disk.exists() {
             fs::create_dir_all(layout.node_data_dir(node))?;
-            disk::format(&disk, self.record.disk.unwrap_or(DISK))?;
+            disk::format(&disk, self.record.disk.unwrap_or(DISK), disk::FileSystem::Ext4)?;
         }
         let file = |path: PathBuf| format!("path={}", path.display());
         let [a, b, c, d] = address.octets();

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use skep_common::labels::HostName;
-use skep_plan::routing::certificates::CaShare;
-use skep_plan::routing::{self, certificates, settings};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, HostCertificate, Routing};
 use skep_state::State;
+use skep_domain::routing::certificates;
+use skep_domain::routing::{self, settings};
 
 use crate::control::Control;
 use crate::store;
@@ -48,27 +48,6 @@ impl CertificateStore<'_> {
             let mut record = Arc::unwrap_or_clone(certificates::record(state, host));
             change(&mut record);
             Some(Action::put(record))
-        })
-        .await
-    }
-
-    /// Counts an order for its stack. Returns the shares for [`Self::count_certificate`], if the order may begin.
-    pub(super) async fn count_order(self, host: &HostName) -> Result<Option<Vec<CaShare>>, store::Error> {
-        let mut allowed = None;
-        self.retry(|state| {
-            let (action, shares) = certificates::count_order(state, host, self.now()).unzip();
-            allowed = shares;
-            action.flatten()
-        })
-        .await?;
-        Ok(allowed)
-    }
-
-    /// Counts a certificate for its domain, also if its name has lost its route during the order.
-    pub(super) async fn count_certificate(self, shares: &[CaShare]) -> Result<(), store::Error> {
-        self.retry(|state| {
-            (!shares.is_empty())
-                .then(|| Action::put(certificates::with_use(&settings::stored(state), shares, self.now())))
         })
         .await
     }

@@ -49,8 +49,6 @@ pub enum Meta {
     OifName = 7,
     /// Hardware type of the incoming link, 2 bytes in host byte order; 1 = Ethernet.
     IifType = 8,
-    /// Hardware type of the outgoing link.
-    OifType = 9,
     /// The user who owns the socket of a packet, 4 bytes in host byte order.
     SocketUser = 10,
     /// Network protocol, 1 byte: 2 is IPv4, 10 IPv6.
@@ -333,27 +331,11 @@ pub enum Expr {
         /// Destination register.
         to: Reg,
     },
-    /// Loads the address of the neighbour to which the packet is routed.
-    NextHop {
-        /// For IPv6 instead of IPv4.
-        v6: bool,
-        /// Destination register.
-        to: Reg,
-    },
-    /// Adds a key to a [dynamic set](crate::Data::Dynamic), or renews it. Does not match if there is no room for it.
-    Update {
-        /// Name of the set.
-        set: String,
-        /// First register of the key.
-        key: Reg,
-    },
     /// Matches a TCP destination port as iptables does, whose older versions can't read the native form. The rule must
     /// match TCP before.
     IptablesTcpPort(u16),
     /// Counts packets and bytes.
     Counter,
-    /// Matches if more than this many of the connections that have reached it are still open (`ct count over`).
-    ConnectionsOver(u32),
     /// Rejects the packet and notifies the sender.
     Reject(Reject),
 }

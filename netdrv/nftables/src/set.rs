@@ -1,7 +1,6 @@
 //! Sets and maps with their elements. Keys and values have the layout that rules load into registers.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use imbl::OrdMap;
 
@@ -43,13 +42,6 @@ impl Set {
 pub enum Data {
     /// No values: a set, not a map.
     None,
-    /// No values, and rules add the keys.
-    Dynamic {
-        /// The highest number of keys.
-        size: u32,
-        /// How long a key stays after its last use.
-        timeout: Duration,
-    },
     /// A concatenation of these types.
     Value(Vec<Type>),
     /// Verdicts.

@@ -14,11 +14,9 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use skep_nftables::{Element, Family, NftOp, Value};
 
-use crate::build::NODE_PREFIX;
 use crate::desired::{Ipv6, Network, Protocol, addresses};
 use crate::diff::{Op, Step};
 use crate::namespace::NamespaceId;
-use crate::nft::rules::confinement::CONFINED;
 use crate::slots::{Frontend, Slots};
 
 /// The address that a client connected to.
@@ -39,8 +37,6 @@ pub struct Flush {
     pub family: Family,
     /// Transport protocol.
     pub protocol: Option<Protocol>,
-    /// The client.
-    pub source: Option<IpAddr>,
     /// The address that the client connected to.
     pub destination: Option<CalledAddress>,
     /// The port that the client connected to.
@@ -83,41 +79,18 @@ pub fn flushes(before: &Slots, after: &Slots, steps: &[Step], networks: &BTreeMa
                 namespace: step.namespace.clone(),
                 family: Family::of(*address),
                 protocol: None,
-                source: None,
                 destination: None,
                 port: None,
                 endpoint: Some(*address),
                 unanswered: false,
             }),
-            (NamespaceId::Host, Op::Nft { ops }) => {
-                found.extend(ops.iter().flat_map(host_ports).chain(ops.iter().flat_map(of_confined)))
-            }
+            (NamespaceId::Host, Op::Nft { ops }) => found.extend(ops.iter().flat_map(host_ports)),
             _ => {}
         }
     }
     found.sort();
     found.dedup();
     found
-}
-
-/// Flushes for removed containers of tokens. Their abandoned connections would stay for days, and count for no stack.
-fn of_confined(op: &NftOp) -> Vec<Flush> {
-    let NftOp::DelElements { table, set, elements } = op else { return Vec::new() };
-    let flush = |(key, _): &Element| {
-        let container = Ipv4Addr::from(<[u8; 4]>::try_from(key.as_slice()).ok()?);
-        let ipv6 = Ipv6Addr::from_bits(NODE_PREFIX.to_bits() | u128::from(container.to_bits()));
-        Some(Flush {
-            namespace: NamespaceId::Host,
-            family: table.family,
-            protocol: None,
-            source: Some(if table.family == Family::Ip6 { ipv6.into() } else { container.into() }),
-            destination: None,
-            port: None,
-            endpoint: None,
-            unanswered: false,
-        })
-    };
-    elements.iter().filter(|_| set == CONFINED).filter_map(flush).collect()
 }
 
 /// The connections through one frontend of a network.
@@ -142,7 +115,6 @@ impl Connections<'_> {
                 namespace: NamespaceId::Balancer(self.network.to_owned()),
                 family,
                 protocol: Some(protocol),
-                source: None,
                 destination: vip.and_then(shown).map(CalledAddress::Address),
                 port,
                 endpoint: endpoint.and_then(shown),
@@ -182,7 +154,7 @@ fn host_ports(op: &NftOp) -> Vec<Flush> {
         // Without a target, there are no translated connections.
         let (destination, endpoint) = if removed { (None, Some(target?)) } else { (Some(called), None) };
         let (namespace, protocol, port) = (NamespaceId::Host, Some(Protocol::Udp), Some(u16::from_be_bytes(port)));
-        Some(Flush { namespace, family, protocol, source: None, destination, port, endpoint, unanswered: false })
+        Some(Flush { namespace, family, protocol, destination, port, endpoint, unanswered: false })
     };
     elements.iter().filter_map(flush).collect()
 }

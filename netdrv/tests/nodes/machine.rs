@@ -19,7 +19,6 @@ const MODULES: &[&str] = &[
     "nft_nat",
     "nft_chain_nat",
     "nft_masq",
-    "nft_connlimit",
     "nft_numgen",
     "nft_fib_inet",
     "nft_meta_bridge",

@@ -138,7 +138,7 @@ impl HttpServer {
                     sleep(Duration::from_millis(20)).await;
                     continue;
                 };
-                // The containers of tokens count as one client without an address. They are many, and their
+                // Confined containers count as one client without an address. They are many, and their
                 // addresses are in the usual lists of private networks.
                 let Ok(called) = stream.local_addr() else { continue };
                 let is_confined = skep_net_plan::is_confined_entry(called.ip());

@@ -101,7 +101,6 @@ impl Engine {
             checks: health::Checks::default(),
             execs: exec::Execs::default(),
             records,
-            run_dir: config.run_dir,
             lost: Mutex::new(stored.lost),
             containers: Mutex::new(containers.collect()),
             observer,

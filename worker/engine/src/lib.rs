@@ -34,7 +34,7 @@
 //!
 //! | network | who | where |
 //! |---|---|---|
-//! | overlay, for tasks and for users' containers | the leader | `manager/plan/src/allocate/mod.rs` |
+//! | overlay, for tasks and for users' containers | the leader | `manager/domain/src/allocate/mod.rs` |
 //! | the gateway bridge of containers on overlays | the node's network driver | `netdrv/src/gateway.rs` |
 //! | bridge, macvlan or ipvlan of one node | the node's engine | `worker/engine/src/network/attach.rs` |
 //! | a swarm network with `--config-from` | the node's engine | `worker/engine/src/network/node_ipam.rs` |
@@ -75,7 +75,7 @@ pub use network::record::{DEFAULT_NETWORK, NewAddresses, NewNetwork};
 pub use network::settings::{NetworkSettings, Pool};
 pub use skep_lifecycle::{Exit, Health, HealthStatus, Owner, Phase};
 pub use tasks::admission::{check_http_port, check_image, missing_paths};
-pub use tasks::{Agent, DiskLimit, HttpEndpoint, TaskContainer, Tasks, task_container_id};
+pub use tasks::{Agent, HttpEndpoint, TaskContainer, Tasks, task_container_id};
 pub use volumes::{
     ANONYMOUS_LABEL, ContentUsage, DRIVER as VOLUME_DRIVER, IncomingVolume, LastBackup, NewVolume, PresentVolume,
     StandbyStore, VOLUMES_LABEL, VolumeClaims, VolumeContent, VolumeInventory, VolumePlace, VolumeSnapshot, Volumes,

@@ -33,8 +33,6 @@ const SHM_SIZE: u64 = 64 << 20;
 
 /// Group `tty`, which owns terminals.
 const TTY_GROUP: u32 = 5;
-/// Terminals of a token's container. 200 containers get a fifth of the `kernel.pty.max` that `skep.service` sets.
-const TOKEN_TERMINALS: &str = "64";
 
 const NOSUID: u64 = libc::MOUNT_ATTR_NOSUID;
 const NODEV: u64 = libc::MOUNT_ATTR_NODEV;
@@ -302,8 +300,7 @@ fn kernel_mounts(spec: &ContainerSpec) -> Vec<PlannedMount> {
     let fixed = NOSUID | NODEV | NOEXEC;
     let system = if spec.security.privileged { fixed } else { fixed | RDONLY };
     let group = spec.namespaces.owner(0, TTY_GROUP).1.to_string();
-    let mut terminals = vec![("ptmxmode", "0666"), ("mode", "0620"), ("gid", group.as_str())];
-    terminals.extend(spec.resources.token_stack.is_some().then_some(("max", TOKEN_TERMINALS)));
+    let terminals = [("ptmxmode", "0666"), ("mode", "0620"), ("gid", group.as_str())];
     let shm = spec.filesystem.shm_size.unwrap_or(SHM_SIZE);
     let shm = match &spec.namespaces.ipc {
         Namespace::Host | Namespace::Of(_) => {
@@ -407,17 +404,6 @@ mod tests {
         wish.security.privileged = true;
         let places = built(&wish);
         assert_eq!(places[position(&places, "/sys")].attributes & RDONLY, 0);
-    }
-
-    #[test]
-    fn only_containers_of_tokens_have_a_limit_of_terminals() {
-        for (stack, limit) in [(None, None), (Some("shop"), Some(TOKEN_TERMINALS))] {
-            let mut wish = spec();
-            wish.resources.token_stack = stack.map(str::to_owned);
-            let places = built(&wish);
-            let MountKind::New(_, options) = &places[position(&places, "/dev/pts")].what else { panic!("not devpts") };
-            assert_eq!(options.iter().find(|(name, _)| *name == "max").map(|(_, value)| value.as_str()), limit);
-        }
     }
 
     #[test]

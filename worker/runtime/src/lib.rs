@@ -15,7 +15,6 @@ mod cgroup;
 mod client;
 mod device_filter;
 mod exec;
-pub mod extents;
 mod isolation;
 mod kept_logs;
 mod limits;

@@ -131,19 +131,19 @@ pub struct GrantChange {
     pub remove: GrantSet,
 }
 
-/// A quota of a stack. `memory`, `bytes` and `disk` are in bytes, `cpus` in billionths, and `grace` in nanoseconds.
+/// A quota of a stack. `memory` and `bytes` are in bytes, `cpus` in billionths, and `grace` in nanoseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct QuotaSummary {
     /// The name of the stack.
     pub stack: String,
-    /// `memory`, `cpus`, `tasks`, `bytes`, `networks`, `hosts`, `grace` or `disk`.
+    /// `memory`, `cpus`, `tasks`, `bytes`, `networks`, `hosts` or `grace`.
     pub kind: String,
     /// Absent: no limit.
     pub limit: Option<u64>,
-    /// What counts against it now. Absent: only the nodes know that.
+    /// What counts against it now. Absent only for the disk quotas of earlier versions.
     pub used: Option<u64>,
-    /// It is the default for the stacks of tokens.
+    /// It is the default for restricted stacks.
     pub default: bool,
 }
 

@@ -150,7 +150,7 @@ pub(crate) async fn list_quotas(swarm: Swarm) -> Result<Json<Vec<QuotaSummary>>,
     let summary = |view: v1::QuotaView| QuotaSummary {
         kind: quotas::name(view.kind()),
         limit: Some(view.limit).filter(|limit| *limit < quotas::UNLIMITED),
-        used: view.used,
+        used: Some(view.used),
         default: view.is_default,
         stack: view.stack,
     };

@@ -124,7 +124,7 @@ pub(crate) async fn build(
     let has_session = !params.text("session").is_empty() || params.text("buildid").starts_with(query::UPLOAD_PREFIX);
     if params.text("version") == "2" && has_session {
         if caller.permit().is_some() {
-            return Err(skep_plan::access::Denial::reserved(
+            return Err(skep_admission::access::Denial::reserved(
                 "a build with BuildKit",
                 "use skep build, or set DOCKER_BUILDKIT=0",
             )
@@ -141,7 +141,7 @@ pub(crate) async fn build(
         Err(error) => return body.drain_on_error(Err(error)).await,
     };
     let received = match params.text("remote") {
-        "" => builder.sparing_disk(builder.receive(body.upload(), dockerfile), ApiError::from).await,
+        "" => builder.receive(body.upload(), dockerfile).await,
         address => builder.fetch(address, dockerfile, &*client).await,
     };
     let received = body.drain_on_error(received).await?;
@@ -154,9 +154,7 @@ pub(crate) async fn build(
     let sender = Arc::new(OutputSender { live, transcript, lines, unread: Arc::clone(&unread), quiet });
     let build = async move {
         let progress: Arc<dyn Progress> = sender.clone();
-        let built = builder.build(received, plan, options, progress, client);
-        let built = builder.sparing_disk(built, |error| skep_build::Error::Invalid(error.to_string())).await;
-        match built {
+        match builder.build(received, plan, options, progress, client).await {
             Ok(built) => {
                 for name in &built.unused_args {
                     sender.text(&format!("[Warning] One or more build-args [{name}] were not consumed\n"));

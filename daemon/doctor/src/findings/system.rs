@@ -34,7 +34,6 @@ fn feature(feature: Feature) -> (&'static str, Severity, &'static str, &'static 
         Feature::Nftables => needed("nftables"),
         Feature::Nat => needed("address translation with nftables"),
         Feature::ConnectionTracking => needed("connection tracking with nftables"),
-        Feature::ConnectionLimit => needed("limits of connections with nftables (connlimit)"),
         Feature::Numgen => needed("load balancing with nftables (numgen)"),
         Feature::Ingress => needed("ingress hook of nftables"),
         Feature::BridgeFilter => needed("nftables for bridges"),

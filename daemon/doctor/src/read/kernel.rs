@@ -77,7 +77,6 @@ fn filters(namespace: &Namespace) -> Missing {
     };
     let base = |kind, hook| Chain::base(kind, hook, 0, Vec::new());
     let new_connections = Rule::new().ct_bits(CtKey::State, ct_state::NEW).verdict(Verdict::Accept);
-    let limit = Rule::new().expr(Expr::ConnectionsOver(1));
     let balance = Expr::Numgen { to: Reg(0), kind: Numgen::Incremental, modulus: 2, offset: 0 };
     let egress = base(ChainType::Filter, Hook::Egress("lo".to_owned()));
     let frames = base(ChainType::Filter, Hook::Prerouting);
@@ -87,7 +86,6 @@ fn filters(namespace: &Namespace) -> Missing {
         (Feature::Nftables, Family::Inet, base(ChainType::Filter, Hook::Input), Rule::new().verdict(Verdict::Accept)),
         (Feature::Nat, Family::Ip, base(ChainType::Nat, Hook::Postrouting), Rule::new().masquerade()),
         (Feature::ConnectionTracking, Family::Ip, base(ChainType::Filter, Hook::Forward), new_connections),
-        (Feature::ConnectionLimit, Family::Ip, base(ChainType::Filter, Hook::Forward), limit),
         (Feature::Numgen, Family::Ip, base(ChainType::Filter, Hook::Output), Rule::new().expr(balance)),
         (Feature::Ingress, Family::Netdev, ingress, Rule::new().verdict(Verdict::Accept)),
         (Feature::BridgeFilter, Family::Bridge, frames, Rule::new().verdict(Verdict::Accept)),

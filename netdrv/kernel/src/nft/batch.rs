@@ -25,8 +25,6 @@ const BATCH_GENERATION: u16 = 1;
 const ERESTART: i32 = 85;
 
 const SET_FLAG_MAP: u32 = 8;
-/// `NFT_SET_TIMEOUT` and `NFT_SET_EVAL`.
-pub(super) const SET_FLAGS_DYNAMIC: u32 = 0x30;
 /// `NF_ACCEPT`, as the policy of a chain.
 const POLICY_ACCEPT: u32 = 1;
 /// Separates the tag from the digest in the comment of a rule.
@@ -194,7 +192,6 @@ impl Batch {
             w.text(2, name);
             let flags = match data {
                 Data::None => 0,
-                Data::Dynamic { .. } => SET_FLAGS_DYNAMIC,
                 Data::Verdict | Data::Value(_) => SET_FLAG_MAP,
             };
             w.be32(3, flags);
@@ -202,10 +199,6 @@ impl Batch {
             w.be32(5, key_len);
             match data {
                 Data::None => {}
-                Data::Dynamic { size, timeout } => {
-                    w.nest(9, |w| w.be32(1, *size));
-                    w.be64(11, u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
-                }
                 Data::Verdict => w.be32(6, DATA_TYPE_VERDICT),
                 Data::Value(types) => {
                     let (data_len, data_type) = layout(types);

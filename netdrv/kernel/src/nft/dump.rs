@@ -1,10 +1,13 @@
 //! Reads the ruleset. Reading the generation is cheap and shows whether anything changed.
 
-use super::batch::{DIGEST_SEPARATOR, SET_FLAGS_DYNAMIC, comment_of};
+use super::batch::{DIGEST_SEPARATOR, comment_of};
 use super::element::{self, DATA_TYPE_VERDICT, layout};
 use super::encode::{LIST_ELEMENT, chain_type_name, family_number, hook_number, read_family};
 use super::{BaseChain, Chain, Data, Element, Error, Family, Result, SUBSYSTEM, Set, Socket, TableId, message};
 use crate::netlink::{self, Attributes, F_DUMP, F_REQUEST, Writer};
+
+/// `NFT_SET_TIMEOUT` and `NFT_SET_EVAL`. Earlier versions have created such sets.
+const SET_FLAGS_DYNAMIC: u32 = 0x30;
 
 /// How often a dump is repeated if the ruleset changes during it.
 const ATTEMPTS: usize = 8;
@@ -70,7 +73,6 @@ impl SetInfo {
     pub fn is_like(&self, wanted: &Set) -> bool {
         let data = match (&wanted.data, self.data) {
             (Data::None, None) => !self.dynamic,
-            (Data::Dynamic { .. }, None) => self.dynamic,
             // The kernel chooses the length of verdicts.
             (Data::Verdict, Some((_, kind))) => kind == DATA_TYPE_VERDICT,
             (Data::Value(types), Some(found)) => layout(types) == found,

@@ -114,11 +114,8 @@ fn expression_name(expr: &Expr) -> &'static str {
         Expr::Ct { .. } | Expr::CtSet { .. } | Expr::CtZone { .. } => "ct",
         Expr::FibType { .. } | Expr::FibLink { .. } => "fib",
         Expr::Jhash { .. } => "hash",
-        Expr::NextHop { .. } => "rt",
-        Expr::Update { .. } => "dynset",
         Expr::IptablesTcpPort(_) => "match",
         Expr::Counter => "counter",
-        Expr::ConnectionsOver(_) => "connlimit",
         Expr::Reject(_) => "reject",
     }
 }
@@ -209,17 +206,6 @@ fn write_expression(w: &mut Writer, expr: &Expr) {
             w.be32(6, *offset);
             w.be32(7, 0);
         }
-        Expr::NextHop { v6, to } => {
-            w.be32(1, register(*to));
-            // `NFT_RT_NEXTHOP6` or `NFT_RT_NEXTHOP4`.
-            w.be32(2, if *v6 { 2 } else { 1 });
-        }
-        Expr::Update { set, key } => {
-            w.text(1, set);
-            // `NFT_DYNSET_OP_UPDATE`.
-            w.be32(3, 1);
-            w.be32(4, register(*key));
-        }
         Expr::IptablesTcpPort(port) => {
             w.text(1, "tcp");
             w.be32(2, 0);
@@ -229,11 +215,6 @@ fn write_expression(w: &mut Writer, expr: &Expr) {
         Expr::Counter => {
             w.be64(1, 0);
             w.be64(2, 0);
-        }
-        Expr::ConnectionsOver(count) => {
-            w.be32(1, *count);
-            // NFT_CONNLIMIT_F_INV
-            w.be32(2, 1);
         }
         Expr::Reject(Reject::TcpReset) => {
             w.be32(1, 1);

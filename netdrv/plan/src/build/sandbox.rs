@@ -11,7 +11,6 @@ use super::{DNS_ADDRESS, DNS_PORT, Topology, bridge, ipv6_on};
 use skep_common::{Mac, Subnet};
 
 use crate::desired::{Attachment, Bridge, Callers, Ipv6, Overlay, Sandbox, Sharing, addresses, interfaces};
-use crate::nft::rules::neighbours;
 use crate::nft::rules::sandbox::{self as rules, CALLERS};
 use crate::nft::{key, table_id};
 use ipnet::{IpNet, Ipv4Net};
@@ -328,16 +327,6 @@ pub(super) fn limit_callers(topology: &Topology, sandbox: &Sandbox, namespace: &
         table.sets.insert(CALLERS.into(), Set { elements, ..Set::keys(&[Type::address(*family)]) });
         let rules = networks.iter().map(|(_, at)| rules::callers(*family, &link_name(at), callers.only)).collect();
         table.chains.insert(CALLERS, Chain::base(ChainType::Filter, Hook::Prerouting, -140, rules));
-    }
-}
-
-/// Limits the neighbours of a confined container. It needs `NET_ADMIN` to remove the rules, and `NET_RAW` to skip them.
-pub(super) fn limit_next_hops(namespace: &mut NamespaceState) {
-    const NAME: &str = "next-hops";
-    for (TableId { family, .. }, table) in namespace.tables.iter_mut().filter(|(id, _)| id.family != Family::Netdev) {
-        table.sets.insert(NAME.into(), neighbours::next_hops(*family));
-        let rules = neighbours::limit(*family, NAME);
-        table.chains.insert(NAME, Chain::base(ChainType::Filter, Hook::Postrouting, 200, rules));
     }
 }
 

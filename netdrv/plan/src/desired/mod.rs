@@ -55,7 +55,7 @@ pub struct Desired {
     pub callers: BTreeMap<String, Callers>,
     /// What the routers of host names may connect to; `None` = the swarm has no routes.
     pub router: Option<RouterAccess>,
-    /// The sandboxes of tokens, by id.
+    /// The sandboxes of restricted stacks, by id.
     pub confined: BTreeMap<String, ConfinedSandbox>,
     /// The nodes of the swarm. Needed only for `confined`.
     pub nodes: Arc<Nodes>,

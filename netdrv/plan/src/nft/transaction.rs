@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use imbl::ordmap::DiffItem;
 use skep_nftables::{Elements, NftOp, Set, Table, TableId};
 
-use super::rules::confinement::CONFINED;
 use super::{ObservedTable, table_id};
 
 /// The transaction that changes the observed tables into the wanted ones. Empty if they are equal.
@@ -88,10 +87,6 @@ fn diff_table(id: &TableId, observed: &ObservedTable, wanted: &Table, ops: &mut 
         }
     }
     for name in observed.sets.keys().filter(|name| !wanted.sets.contains_key(*name)) {
-        if name == CONFINED {
-            // `flush` needs the elements.
-            diff_elements(id, name, observed.sets.get(name), &Set::keys(&[]), ops);
-        }
         ops.push(NftOp::DelSet { table: table(), set: name.clone() });
     }
     for name in changed.gone {

@@ -87,10 +87,10 @@ fn builder(node_id: &NodeId) -> ConfigBuilder {
     })
 }
 
-/// Makes `shop` a stack of tokens, or an ordinary one.
-fn confine(world: &mut Stepper, of_tokens: bool) {
+/// Makes `shop` a restricted stack, or an ordinary one.
+fn confine(world: &mut Stepper, restricted: bool) {
     let meta = world.state.stack_grants(Id::new("shop")).and_then(|old| old.meta);
-    world.must(vec![Action::put(StackGrants { id: "shop".into(), meta, of_tokens, ..StackGrants::default() })]);
+    world.must(vec![Action::put(StackGrants { id: "shop".into(), meta, restricted, ..StackGrants::default() })]);
 }
 
 proptest! {

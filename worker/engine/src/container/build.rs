@@ -3,10 +3,12 @@
 //! The container is removed when [`Containers::run_step`] returns or is dropped. The caller keeps its file changes.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use skep_common::reach::Reach;
 use skep_proto::v1::{ContainerSpec, LocalAttachment, LocalContainer, LocalNetworkMode};
-use skep_runtime::{Exit, FileSystem, LogLine, Names, Namespaces, ProcessSpec, Security, Tree};
+use skep_runtime::{Exit, FileSystem, LogLine, Names, Namespaces, ProcessSpec, Tree};
+use skep_tree::DiskUsage;
 use tokio::task::spawn_blocking;
 
 use crate::DEFAULT_NETWORK;
@@ -17,6 +19,8 @@ use crate::error::{Error, Result};
 use crate::network::attach;
 use crate::new_id;
 
+/// How often the disk is checked while a step runs. A fast disk writes less than the reserve in this time.
+const DISK_INTERVAL: Duration = Duration::from_millis(100);
 /// Marks the containers of build steps.
 const STEP_LABEL: &str = "io.skep.build.step";
 /// Bytes of a step's output that wait for a slow reader; the oldest are dropped first.
@@ -104,7 +108,7 @@ impl Containers {
     /// layer is moved to `changes`, a path that must not exist yet.
     ///
     /// # Errors
-    /// The program can't be started. A non-zero exit code is not an error.
+    /// The program can't be started, or the disk has only its reserve left. A non-zero exit code is not an error.
     pub async fn run_step(
         &self,
         step: BuildStep,
@@ -126,11 +130,17 @@ impl Containers {
         };
         runtime.create(&wanted).await.map_err(failed)?;
         runtime.start(&id).await.map_err(failed)?;
-        let mut lines = runtime.logs(&id).follow(true);
-        while let Some(line) = lines.next().await {
-            output(line.map_err(|e| Error::failed("the output of the build step can't be read", &e))?);
-        }
-        let exit = runtime.wait(&id).await.map_err(failed)?;
+        let follow = async {
+            let mut lines = runtime.logs(&id).follow(true);
+            while let Some(line) = lines.next().await {
+                output(line.map_err(|e| Error::failed("the output of the build step can't be read", &e))?);
+            }
+            runtime.wait(&id).await.map_err(failed)
+        };
+        let exit = tokio::select! {
+            exit = follow => exit?,
+            error = reserve_reached(runtime.state_dir()) => return Err(error),
+        };
         if exit.code == 0 {
             let (layer, changes) = (runtime.writable_layer(&id).map_err(failed)?, changes.to_owned());
             let moved = spawn_blocking(move || std::fs::rename(layer, changes)).await?;
@@ -177,7 +187,6 @@ impl Containers {
                 ..FileSystem::default()
             },
             resources: step.limits.resources,
-            security: Security { sparse_allocation: step.reach.is_some(), ..Security::default() },
             labels: vec![(STEP_LABEL.to_owned(), String::new())],
             log: skep_runtime::LogOptions { max_size: OUTPUT, max_files: 1, ..skep_runtime::LogOptions::default() },
             ..skep_runtime::ContainerSpec::default()
@@ -188,8 +197,7 @@ impl Containers {
     async fn attach_step(&self, id: &str, step: &BuildStep) -> Result<PathBuf> {
         let network = &self.0.networks.node;
         if let Some(reach) = &step.reach {
-            let stack = step.limits.resources.token_stack.clone().unwrap_or_default();
-            network.attach_confined(id, skep_net_plan::ConfinedSandbox { stack, reach: reach.clone() })?;
+            network.attach_confined(id, skep_net_plan::ConfinedSandbox { reach: reach.clone() })?;
         } else {
             let bridge = if step.bridge.is_empty() { DEFAULT_NETWORK } else { &step.bridge };
             let network_id = self.0.networks.local.find(bridge)?.id.clone();
@@ -222,6 +230,19 @@ impl Containers {
             if is_lost && let Err(error) = remove(self, id).await {
                 tracing::warn!(container.id = id, %error, "the leftover container of a build step can't be removed");
             }
+        }
+    }
+}
+
+/// Waits until the disk of `directory` has only its reserve left, and returns the error for a build.
+async fn reserve_reached(directory: &Path) -> Error {
+    loop {
+        tokio::time::sleep(DISK_INTERVAL).await;
+        let directory = directory.to_owned();
+        if let Ok(Ok(disk)) = spawn_blocking(move || DiskUsage::of(&directory)).await
+            && let Err(error) = disk.check_room(0)
+        {
+            return Error::Invalid(format!("the build step was stopped because the node's disk is full: {error}"));
         }
     }
 }

@@ -86,12 +86,12 @@ async fn run(
         let status = health.borrow().status;
         pause = check.pause(status, started.elapsed(), pause);
         tokio::time::sleep(pause).await;
-        // A frozen container neither starts a probe nor answers one.
-        if runtime.is_frozen(id) {
+        // A paused container neither starts a probe nor answers one.
+        if runtime.is_paused(id) {
             continue;
         }
         let probe = probe(runtime, id, check).await;
-        if runtime.is_frozen(id) {
+        if runtime.is_paused(id) {
             continue;
         }
         health.send_modify(|health| health.after(probe, check, started.elapsed()));

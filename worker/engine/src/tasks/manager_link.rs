@@ -3,18 +3,16 @@
 //!
 //! A task's status names the reason for each wait that has lasted for [`SLOW`].
 
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use backon::BackoffBuilder as _;
 use futures::FutureExt as _;
-use parking_lot::Mutex;
 use skep_lifecycle::{Command, Container, Desired, Facts, Failure, Goal, Lifecycle, Sandbox};
 use skep_proto::id::OwnedTaskId;
-use skep_proto::v1::{LocalContainer, TaskState, TaskStatus};
-use tokio::sync::{Notify, watch};
+use skep_proto::v1::{LocalContainer, TaskStatus};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -42,10 +40,6 @@ pub(super) struct TaskContext {
     pub(super) reservations: Reservations,
     /// Tasks whose network namespace is open.
     pub(super) sandboxes: watch::Sender<Vec<OwnedTaskId>>,
-    /// The stacks that are stopped for their disk usage, each with the error for its tasks.
-    pub(super) disk_refusals: Mutex<BTreeMap<String, String>>,
-    /// Notified when the assigned tasks have changed.
-    pub(super) assigned: Notify,
     pub(super) stop: CancellationToken,
 }
 
@@ -116,11 +110,6 @@ impl ManagerLink {
         AssignedTask { container: Arc::clone(&self.wanted.borrow()), context: Arc::clone(&self.context) }
     }
 
-    fn disk_refusal(&self) -> Option<String> {
-        let task = self.task().container;
-        self.context.disk_refusals.lock().get(&task.disk.as_ref()?.stack).cloned()
-    }
-
     /// Reads the existing state of the task. If it stays unreadable, its container is removed, and the task fails.
     /// `None`: the daemon stops.
     pub(super) async fn find(&mut self, steps: &impl TaskSteps, entry: &Arc<ContainerEntry>) -> Option<Facts> {
@@ -185,12 +174,9 @@ impl ManagerLink {
             self.status
         );
         let routed_at = task.http_endpoint(record);
-        let mut next = is_needed.then(|| {
+        let next = is_needed.then(|| {
             status(&task.container.id, state, &lifecycle.facts, is_paused, routed_at.as_ref(), task.http_probe.as_ref())
         });
-        if let (Some(next), TaskState::Failed, Some(why)) = (&mut next, state, self.disk_refusal()) {
-            next.error = why;
-        }
         if let Some(next) =
             next.as_ref().filter(|next| self.status.as_ref().is_none_or(|last| last.state != next.state))
         {
@@ -233,9 +219,6 @@ impl ManagerLink {
         match self.acquire_permit(command).await {
             CommandOutcome::Done(Ok(())) => {}
             other => return other,
-        }
-        if let Some(why) = self.disk_refusal().filter(|_| command.is_part_of_start()) {
-            return CommandOutcome::Done(Err(Error::Invalid(why)));
         }
         if matches!(command, Command::CreateContainer | Command::RenewContainer) {
             let task = self.task();

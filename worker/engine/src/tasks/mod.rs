@@ -3,7 +3,6 @@
 
 pub(crate) mod admission;
 mod changes;
-mod disk;
 mod http_probe;
 mod manager_link;
 mod permits;
@@ -25,7 +24,7 @@ pub use skep_proto::id::task_container_id;
 use skep_proto::id::{OwnedTaskId, TaskId};
 use skep_proto::v1::{ContainerSpec, LocalContainer, Protocol, TaskStatus};
 use skep_runtime::InjectedFile;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
@@ -38,7 +37,6 @@ use crate::container::supervisor::{Ended, Supervisor};
 use crate::error::Result;
 use crate::events::Observer;
 pub(crate) use changes::TaskChanges;
-pub use disk::DiskLimit;
 pub use http_probe::HttpEndpoint;
 use manager_link::TaskContext;
 pub(crate) use manager_link::{AssignedTask, ManagerLink};
@@ -57,8 +55,6 @@ pub struct TaskContainer {
     pub container: LocalContainer,
     /// Volumes, ports and addresses that no other task of this node may use at the same time.
     pub exclusive: Exclusive,
-    /// What limits the disk usage of its stack.
-    pub disk: Option<DiskLimit>,
     /// The reason, if the task can never run on this node.
     pub invalid: Option<String>,
     /// The restart policy that the node applies while it has no session with a manager.
@@ -78,11 +74,6 @@ pub struct TaskContainer {
 }
 
 impl TaskContainer {
-    /// Its stack, if that has to leave the last part of the disk to others.
-    fn limited_stack(&self) -> Option<&str> {
-        self.disk.as_ref().filter(|limit| limit.of_tokens).map(|limit| limit.stack.as_str())
-    }
-
     /// [`Self::routed_at`] with its port. `None` also if that needs the image, and `record` does not expose exactly one
     /// TCP port.
     fn http_endpoint(&self, record: &LocalContainer) -> Option<HttpEndpoint> {
@@ -102,7 +93,6 @@ impl TaskContainer {
             desired: Desired::Gone,
             container: LocalContainer { id: task_container_id(task_id), ..LocalContainer::default() },
             exclusive: Exclusive::new(),
-            disk: None,
             invalid: None,
             restart: Policy::default(),
             ready_at: Vec::new(),
@@ -173,8 +163,6 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
             permits: Permits::new(std::thread::available_parallelism().map_or(1, usize::from)),
             reservations: Reservations::default(),
             sandboxes: watch::Sender::default(),
-            disk_refusals: Mutex::default(),
-            assigned: Notify::new(),
             stop: CancellationToken::new(),
         });
         Self { steps, observer, connected, wanted: Arc::default(), tasks: TaskTracker::new(), context }
@@ -206,7 +194,6 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
                 }
             }
         }
-        self.context.assigned.notify_one();
     }
 
     /// Starts supervisors that remove unassigned tasks of an earlier daemon. Returns false if the tasks could not be
@@ -275,12 +262,10 @@ fn update(current: &mut Arc<TaskContainer>, new: &Arc<TaskContainer>) -> bool {
         return false;
     }
     let desired = new.desired.max(current.desired);
-    // The managers no longer know the stack of a removed service.
-    let disk = if new.disk.as_ref().is_some_and(|limit| limit.stack.is_empty()) { &current.disk } else { &new.disk };
-    let next = if desired == new.desired && *disk == new.disk {
+    let next = if desired == new.desired {
         Arc::clone(new)
     } else {
-        Arc::new(TaskContainer { desired, disk: disk.clone(), ..TaskContainer::clone(new) })
+        Arc::new(TaskContainer { desired, ..TaskContainer::clone(new) })
     };
     let changed = **current != *next;
     *current = next;
@@ -302,8 +287,6 @@ impl Containers {
         let supervisors = Supervisors::new(steps, agent, Arc::clone(&self.0.observer), connected);
         // Namespaces that an earlier daemon left are wanted until their supervisors say otherwise.
         supervisors.context.sandboxes.send_replace(self.0.networks.node.task_sandboxes());
-        let guard = disk::guard(self.clone(), Arc::clone(&supervisors.wanted), Arc::clone(&supervisors.context));
-        supervisors.tasks.spawn(supervisors.context.stop.clone().run_until_cancelled_owned(guard));
         Tasks { supervisors }
     }
 }

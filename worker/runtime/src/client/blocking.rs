@@ -206,8 +206,7 @@ impl Inner {
     pub(super) fn security(&self, spec: &ContainerSpec) -> Result<SecurityContext> {
         let all = ["ALL".to_owned()];
         let add = if spec.security.privileged { &all[..] } else { &spec.security.cap_add };
-        let mut requested = caps::resolve(add, &spec.security.cap_drop).map_err(spec::Error::from)?;
-        requested.retain(|name| spec.resources.token_stack.is_none() || caps::is_for_token(name, add));
+        let requested = caps::resolve(add, &spec.security.cap_drop).map_err(spec::Error::from)?;
         let caps = caps::effective(requested, self.bounding, spec.security.privileged || self.filters_devices);
         let filter = match &spec.security.seccomp {
             _ if spec.security.privileged => None,
@@ -222,7 +221,7 @@ impl Inner {
                     Entry::Occupied(known) => known.get().clone(),
                     Entry::Vacant(entry) => entry.insert(seccomp::compile(&caps)?).clone(),
                 };
-                Some(if spec.resources.token_stack.is_some() { seccomp::for_token(&known)? } else { known })
+                Some(if spec.resources.restricted_stack.is_some() { seccomp::without_hidden_families(&known) } else { known })
             }
         };
         let no_new_privileges = spec.security.no_new_privileges;
@@ -262,10 +261,6 @@ impl Inner {
         }
         let parent = parent_of(&spec);
         self.workloads.add(&parent.join(&id), &spec.resources)?;
-        if spec.namespaces.net.is_some() {
-            let admitted = self.workloads.admit(&parent.join(&id));
-            admitted.map_err(|error| Error::Failed { id: id.clone(), reason: error.to_string() })?;
-        }
         let request =
             CreateRequest::new(dirs.run.clone(), dirs.state.clone(), parent, spec, security, self.filters_devices);
         let request = request.to_memfd().map_err(io_error("write the request for", &dirs.run))?;

@@ -18,6 +18,11 @@ impl Runtime {
         &self.inner.config.state_dir
     }
 
+    /// The directory with the log files of a container.
+    pub fn log_directory(&self, id: &str) -> Result<PathBuf> {
+        Ok(self.inner.checked_dirs(id)?.logs())
+    }
+
     /// The upper directory of a container's overlay. It must not be changed while the container runs; afterwards it may
     /// be moved away before the container is removed.
     pub fn writable_layer(&self, id: &str) -> Result<PathBuf> {

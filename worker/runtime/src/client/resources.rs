@@ -8,10 +8,6 @@ use super::error::{Error, Result};
 use crate::spec::Resources;
 use crate::usage::Usage;
 
-// From kcmp(2).
-const KCMP_FILES: i32 = 2;
-const KCMP_FS: i32 = 3;
-
 impl Runtime {
     /// The current resource usage of a running container.
     pub async fn stats(&self, id: &str) -> Result<Usage> {
@@ -23,31 +19,6 @@ impl Runtime {
     pub async fn processes(&self, id: &str) -> Result<Vec<i32>> {
         let group = self.group_of_running(id).await?;
         self.blocking(move |inner| Ok(inner.cgroups.processes(&group))).await
-    }
-
-    /// The ids of a container's processes, and of threads with their own descriptors or working directory. Blocks.
-    pub fn file_holders(&self, id: &str) -> Vec<i32> {
-        let holders = |process: i32| {
-            // SAFETY: the call only compares two processes.
-            let differs = move |thread: i32, kind: i32| unsafe {
-                libc::syscall(libc::SYS_kcmp, process, thread, kind, 0, 0) != 0
-            };
-            let entries = std::fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
-            let threads = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-            threads.filter(move |&thread| thread == process || differs(thread, KCMP_FILES) || differs(thread, KCMP_FS))
-        };
-        self.inner.cgroups.processes(&self.inner.group(id)).into_iter().flat_map(holders).collect()
-    }
-
-    /// Runs `work` while these containers and the rest of their stacks are frozen. They don't count as paused, and
-    /// other calls for them wait. Blocks.
-    pub fn while_frozen<'a, T>(&self, ids: impl Iterator<Item = &'a str>, work: impl FnOnce() -> T) -> T {
-        self.inner.workloads.while_frozen(ids, work)
-    }
-
-    /// Sends SIGKILL to all processes of a container, also during its creation. Blocks, but not until they have ended.
-    pub fn kill_processes(&self, id: &str) {
-        self.inner.cgroups.send_kill(&self.inner.group(id));
     }
 
     /// Changes limits of a running container. Limits that `resources` doesn't set stay as they are.
@@ -98,11 +69,6 @@ impl Runtime {
     async fn freeze(&self, id: &str, frozen: bool) -> Result<()> {
         let group = self.group_of_running(id).await?;
         self.blocking(move |inner| Ok(inner.cgroups.freeze(&group, frozen)?)).await
-    }
-
-    /// Whether a container is paused, or in [`Runtime::while_frozen`].
-    pub fn is_frozen(&self, id: &str) -> bool {
-        self.is_paused(id) || self.inner.workloads.is_frozen(id)
     }
 
     /// Whether a container is paused.

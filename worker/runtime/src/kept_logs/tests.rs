@@ -15,21 +15,32 @@ fn at(seconds: u64) -> SystemTime {
 }
 
 #[test]
-fn old_files_go_first_and_then_those_of_the_largest_stack() {
+fn old_files_go_first_and_then_those_of_the_largest_service() {
     let removed = |oldest: u64, limit: u64| {
         let file = |(time, bytes)| KeptFile { modified: at(time), path: format!("{time}").into(), bytes };
         let services =
-            [("quiet", vec![(1, 60), (5, 60)]), ("a.flood", vec![(6, 50), (8, 50)]), ("b.flood", vec![(7, 90)])];
+            [("web", vec![(1, 60), (5, 60)]), ("db", vec![(6, 50), (8, 50)]), ("mail", vec![(7, 90)])];
         let mut services = services.map(|(name, files)| (name.into(), files.into_iter().map(file).collect())).into();
         let found = expired(&mut services, at(oldest), limit);
         found.iter().map(|(_, file, why)| format!("{} {why:?}", file.path.display())).collect::<Vec<_>>().join(", ")
     };
     assert_eq!(removed(0, 310), "");
     assert_eq!(removed(2, 310), "1 Age");
-    assert_eq!(removed(0, 200), "6 Space, 7 Space");
+    assert_eq!(removed(0, 200), "1 Space, 6 Space");
     assert_eq!(removed(2, 0), "1 Age, 6 Space, 7 Space, 5 Space, 8 Space");
     let retention = LogRetention::default();
-    assert_eq!([retention.limit(1000, 500, 40), retention.limit(1000, 0, 40)], [50, 20]);
+    // The logs have 40 bytes in 20 files. The reserve is a tenth.
+    for (what, free_bytes, (free_inodes, inodes), expected) in [
+        ("room", 500, (500, 1000), 50),
+        ("no inode count", 500, (0, 0), 50),
+        ("few bytes", 120, (500, 1000), 30),
+        ("the reserve of bytes is in use", 60, (500, 1000), 0),
+        ("few inodes", 500, (100, 1000), 20),
+        ("the reserve of inodes is in use", 500, (80, 1000), 0),
+    ] {
+        let (bytes, inodes) = (Supply { free: free_bytes, total: 1000 }, Supply { free: free_inodes, total: inodes });
+        assert_eq!(retention.limit(&DiskUsage { bytes, inodes, free_for_root: 0 }, 40, 20), expected, "{what}");
+    }
 }
 
 /// The task `t` of the service `s`, which has written a line in each second from 0 to 999.
@@ -49,7 +60,7 @@ impl Node {
         let options = LogOptions {
             max_size: 4096,
             max_files: 2,
-            keep: kept.of_task(Some("shop"), "s", "t"),
+            keep: kept.of_task("s", "t"),
             ..Default::default()
         };
         let mut writer = LogWriter::new(top.path().join("log"), options).unwrap();
@@ -66,7 +77,7 @@ impl Node {
 
     fn reader(&self) -> LogReader {
         let dirs = Dirs { run: self.top.path().join("run"), state: self.top.path().to_owned() };
-        LogReader::new(dirs).kept(self.kept.of_task(Some("shop"), "s", "t"))
+        LogReader::new(dirs).kept(self.kept.of_task("s", "t"))
     }
 }
 
@@ -85,7 +96,7 @@ async fn each_selection_gives_the_same_lines_from_plain_and_from_compressed_file
     for is_compressed in [false, true] {
         if is_compressed {
             node.kept.compress_and_expire(LogRetention::default(), &|| false).unwrap();
-            assert!(!node.kept.of_task(Some("shop"), "s", "t").unwrap().join(file_name(1)).exists());
+            assert!(!node.kept.of_task("s", "t").unwrap().join(file_name(1)).exists());
         }
         for text in ["", r"^1\d ", r#""GET /a\\b"$"#, "(?i)äRGER", r"\t", "stdout|1970", r"\b99\b|x*5 ", r"\S+ /a\\\w"]
         {
@@ -105,7 +116,7 @@ async fn each_selection_gives_the_same_lines_from_plain_and_from_compressed_file
 #[tokio::test]
 async fn lost_lines_are_never_missing_in_silence() {
     let node = Node::new();
-    let (directory, keep_all) = (node.kept.of_task(Some("shop"), "s", "t").unwrap(), LogRetention::default());
+    let (directory, keep_all) = (node.kept.of_task("s", "t").unwrap(), LogRetention::default());
     let last_line = SystemTime::now() - keep_all.age * 2;
     File::open(directory.join(file_name(1))).unwrap().set_modified(last_line).unwrap();
     assert_eq!(node.kept.removed_until("s").unwrap(), None);

@@ -40,12 +40,6 @@ pub(crate) fn resolve(add: &[String], drop: &[String]) -> Result<Vec<&'static st
     Ok(ALL.into_iter().filter(has).collect())
 }
 
-/// Whether the container of a token keeps a capability. Raw sockets bypass its share of the neighbour tables, so an
-/// administrator has to `add` them.
-pub(crate) fn is_for_token(name: &str, add: &[String]) -> bool {
-    name != "CAP_NET_RAW" || names(add).is_ok_and(|(all, added)| all || added.contains(&"CAP_NET_RAW"))
-}
-
 /// The capabilities that a container gets. Removes those that are not in `bounding` (a bit mask of what this node can
 /// give), because setting them would fail. Removes CAP_MKNOD if access to devices isn't filtered.
 pub(crate) fn effective(wished: Vec<&'static str>, bounding: u64, devices_filtered: bool) -> Vec<&'static str> {
@@ -77,14 +71,6 @@ mod tests {
     fn set(add: &[&str], drop: &[&str]) -> Vec<&'static str> {
         let own = |list: &[&str]| list.iter().map(ToString::to_string).collect::<Vec<_>>();
         resolve(&own(add), &own(drop)).unwrap()
-    }
-
-    #[test]
-    fn a_token_has_raw_sockets_only_from_an_administrator() {
-        for (added, expected) in [("KILL", false), ("net_raw", true), ("ALL", true)] {
-            assert_eq!(is_for_token("CAP_NET_RAW", &[added.to_owned()]), expected, "{added}");
-        }
-        assert_eq!(DEFAULT.into_iter().filter(|name| is_for_token(name, &[])).count(), 13);
     }
 
     #[test]

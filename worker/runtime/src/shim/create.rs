@@ -52,8 +52,6 @@ pub(super) struct CreatedContainer {
     pub(super) exec_error: OwnedFd,
     /// Writing one byte starts the program.
     pub(super) start: OwnedFd,
-    /// The listener of [`super::allocation`].
-    pub(super) allocations: Option<OwnedFd>,
     pub(super) log: LogOptions,
     pub(super) fence: Option<FenceProcesses>,
 }
@@ -106,11 +104,8 @@ pub(super) fn create(request: CreateRequest, cgroups: &Cgroups) -> Result<Create
     };
     // From now on, only the container has the other ends of the pipes.
     drop(child);
-    let receive = || terminal::receive(&status_reader, MAX_REASON).map_err(failed("receive the status of process 1"));
-    let (allocations, (message, terminal)) = match receive()? {
-        (message, listener) if message == init::LISTENER => (listener, receive()?),
-        status => (None, status),
-    };
+    let (message, terminal) =
+        terminal::receive(&status_reader, MAX_REASON).map_err(failed("receive the status of process 1"))?;
     match message.as_slice() {
         init::READY => {}
         [] => return Err(Error::Container("process 1 exited while the container was being created".into())),
@@ -130,7 +125,7 @@ pub(super) fn create(request: CreateRequest, cgroups: &Cgroups) -> Result<Create
     // Makes the shim the last process that the kernel kills when memory runs out.
     let _ = fs::write("/proc/self/oom_score_adj", "-999");
     let (stdin, stderr, log) = (ours.stdin, ours.stderr, spec.log.clone());
-    Ok(CreatedContainer { pid, pidfd, stdin, stdout, stderr, exec_error, start, allocations, log, fence })
+    Ok(CreatedContainer { pid, pidfd, stdin, stdout, stderr, exec_error, start, log, fence })
 }
 
 /// The shim's ends of the container's standard streams.

@@ -16,7 +16,7 @@ use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MountPropagationFlags, OpenTreeFlags, UnmountFlags, fsconfig_create,
     fsconfig_set_string, fsmount, fsopen, mount_change, open_tree, unmount,
 };
-use rustix::process::{Resource, Rlimit, fchdir, getrlimit, pivot_root, setrlimit};
+use rustix::process::{Resource, Rlimit, fchdir, pivot_root, setrlimit};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 use skep_common::container::{NodeNamespaces, ulimit};
 use skep_tree::user::Identity;
@@ -35,8 +35,6 @@ use crate::spec::{ContainerSpec, Mount, Namespace, Tree};
 
 /// Message to the shim: the container is ready to start. A text is an error.
 pub(super) const READY: &[u8] = b"\0";
-/// Message to the shim before [`READY`], with the listener of [`super::allocation`].
-pub(super) const LISTENER: &[u8] = b"\x01";
 
 /// The data that the shim passes to process 1.
 pub(super) struct InitProcess<'a> {
@@ -148,10 +146,6 @@ impl InitProcess<'_> {
             root.make_directory(Path::new(&spec.process.cwd))?;
         }
         hooks::run(&spec.hooks, &spec.id, &self.request.run)?;
-        if spec.security.sparse_allocation {
-            terminal::send(&self.status_writer, LISTENER, Some(&super::allocation::intercept()?))
-                .map_err(failed("send the seccomp listener"))?;
-        }
         set_limits(&spec)?;
         rustix::process::setsid().map_err(failed("make a session"))?;
         rustix::process::umask(Mode::from_raw_mode(0o022));
@@ -501,22 +495,10 @@ fn protect_paths(root: &Root, masked: &[PathBuf], read_only: &[PathBuf]) -> Resu
     Ok(())
 }
 
-/// The kernel counts these for each user of the whole machine, and compares that with the limit of the process that
-/// wants more. With half of the limit, a token leaves the rest to the other processes of its user. `Nofile` also limits
-/// the descriptors that wait in sockets.
-const COUNTED_PER_USER: [Resource; 3] = [Resource::Sigpending, Resource::Msgqueue, Resource::Nofile];
-
 pub(super) fn set_limits(spec: &ContainerSpec) -> Result<(), Error> {
-    let shared = COUNTED_PER_USER.into_iter().filter(|_| spec.resources.token_stack.is_some());
-    let halves: Vec<_> = shared.filter_map(|resource| Some((resource, getrlimit(resource).maximum? / 2))).collect();
-    let inherited = halves.iter().map(|(resource, _)| (*resource, getrlimit(*resource)));
-    let given = spec.process.ulimits.iter().filter_map(|limit| {
+    for limit in &spec.process.ulimits {
+        let Some(resource) = ulimit(&limit.name).and_then(resource) else { continue };
         let [current, maximum] = [limit.soft, limit.hard].map(|value| (value != u64::MAX).then_some(value));
-        Some((ulimit(&limit.name).and_then(resource)?, Rlimit { current, maximum }))
-    });
-    for (resource, Rlimit { current, maximum }) in inherited.chain(given) {
-        let half = halves.iter().find(|(halved, _)| *halved == resource).map(|(_, half)| *half);
-        let [current, maximum] = [current, maximum].map(|value| value.into_iter().chain(half).min());
         setrlimit(resource, Rlimit { current, maximum }).map_err(|errno| {
             let name = format!("{resource:?}").to_lowercase();
             Error::Container(format!("ulimit {name}: {errno}"))

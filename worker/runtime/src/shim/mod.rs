@@ -4,7 +4,6 @@
 //! stops. It must never block on clients, log readers or a full disk, and its binary must not be writable for the
 //! container. The `skep` binary calls [`shim_main`] first when its first argument is `shim`.
 
-mod allocation;
 mod attached;
 mod create;
 mod devices;

@@ -32,8 +32,6 @@ pub(super) struct Consumer {
     pub(super) reserved: u64,
     /// What it has to leave for the growth of its neighbours.
     pub(super) withheld: u64,
-    /// The part of its neighbours' usage that it may take from them.
-    pub(super) revocable: u64,
 }
 
 impl Resource {
@@ -71,8 +69,8 @@ impl SharedCapacity {
     }
 
     /// The next cgroup limit of a member.
-    pub(super) fn cgroup_limit(self, Consumer { used, current, reserved, withheld, revocable }: Consumer) -> u64 {
-        let room = self.capacity.saturating_sub(self.used.saturating_sub(used + revocable));
+    pub(super) fn cgroup_limit(self, Consumer { used, current, reserved, withheld }: Consumer) -> u64 {
+        let room = self.capacity.saturating_sub(self.used.saturating_sub(used));
         // Containers without a reservation must also work on a node that is fully reserved, and idle.
         let room = room - withheld.min(room / 3 * 2);
         // A neighbour's growth must not push the limit down to the usage. The cgroup's own growth must not raise it.
@@ -81,11 +79,10 @@ impl SharedCapacity {
     }
 }
 
-/// The adjustment with which the kernel kills processes of tokens first, and only counts memory beyond a reservation.
-pub(super) fn oom_score(own: i32, is_of_token: bool, reserved: u64, capacity: u64) -> i32 {
+/// The adjustment with which the kernel only counts memory beyond a reservation.
+pub(super) fn oom_score(own: i32, reserved: u64, capacity: u64) -> i32 {
     let share = i32::try_from(reserved.min(capacity).saturating_mul(1000) / capacity.max(1)).unwrap_or(0);
     match own {
-        _ if is_of_token => 1000 - share,
         // The daemon has -500.
         0 => -share.min(499),
         own => own,
@@ -125,11 +122,9 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_killed_first_and_reservations_last() {
-        for (own, is_of_token, reserved, expected) in
-            [(0, true, 0, 1000), (5, true, 30, 700), (0, false, 0, 0), (0, false, 90, -499), (7, false, 30, 7)]
-        {
-            assert_eq!(oom_score(own, is_of_token, reserved, 100), expected);
+    fn containers_with_reservations_are_killed_last() {
+        for (own, reserved, expected) in [(0, 0, 0), (0, 30, -300), (0, 90, -499), (7, 30, 7)] {
+            assert_eq!(oom_score(own, reserved, 100), expected);
         }
     }
 }

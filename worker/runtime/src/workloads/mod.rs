@@ -124,7 +124,7 @@ impl Workloads {
         workloads
     }
 
-    /// Earlier versions froze stacks to measure them, and may have been killed meanwhile. Paused containers stay paused.
+    /// Thaws the stacks that a killed daemon of an earlier version has left frozen. Paused containers stay paused.
     pub(crate) fn thaw_all(cgroups: &Cgroups, parent: &Path) {
         let mut unread = vec![parent.join(WORKLOADS)];
         while let Some(group) = unread.pop() {

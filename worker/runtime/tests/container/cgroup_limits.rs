@@ -66,10 +66,10 @@ async fn the_container_that_leaks_or_forks_is_the_one_that_is_stopped() -> Resul
 }
 
 #[tokio::test]
-async fn a_stack_shares_its_quota_and_tokens_are_killed_first() -> Result<()> {
+async fn the_services_of_a_stack_share_its_quota() -> Result<()> {
     let Some(fixture) = small_node().await? else { return Ok(()) };
     let set_quota = |memory_bytes| {
-        let stack = StackLimits { name: "shop".into(), of_tokens: true, memory_bytes, nano_cpus: Some(900_000_000) };
+        let stack = StackLimits { name: "shop".into(), restricted: true, memory_bytes, nano_cpus: Some(900_000_000) };
         fixture.runtime.set_stacks(["a", "b"].map(|service| (service.to_owned(), stack.clone())).into());
     };
     let task = |service: &str, mebibytes| {
@@ -80,61 +80,27 @@ async fn a_stack_shares_its_quota_and_tokens_are_killed_first() -> Result<()> {
     set_quota(Some(40 << 20));
     start_ready(&fixture, &task("a", 28)).await?;
     assert!(fixture.run(&task("b", 28)).await?.0.oom_killed);
-    let stack = format!("{}/workloads/_tokens/_stack.shop", fixture.config.cgroup_parent);
+    let stack = format!("{}/workloads/_stack.shop", fixture.config.cgroup_parent);
     let cpu = fs::read_to_string(file("cpu", &stack, if unified() { "cpu.max" } else { "cpu.cfs_quota_us" }))?;
     assert!(cpu.starts_with("90000"), "{cpu}");
 
     set_quota(Some(u64::MAX));
     start_ready(&fixture, &task("b", 24)).await?;
-    start_ready(&fixture, &holder(&fixture, "trusted", 30)).await?;
-    assert!(fixture.wait("a").await?.oom_killed);
     Ok(())
 }
 
 #[tokio::test]
-async fn reserved_memory_is_kept_free_and_is_not_taken_from_a_token() -> Result<()> {
+async fn reserved_memory_is_kept_free_also_in_a_restricted_stack() -> Result<()> {
     let Some(fixture) = small_node().await? else { return Ok(()) };
     fixture.runtime.set_reservations([("database".to_owned(), 68 << 20)].into());
-    let shop = StackLimits { name: "shop".into(), of_tokens: true, memory_bytes: Some(MEMORY), nano_cpus: None };
+    let shop = StackLimits { name: "shop".into(), restricted: true, memory_bytes: Some(MEMORY), nano_cpus: None };
     fixture.runtime.set_stacks([("database".to_owned(), shop)].into());
     let mut database = holder(&fixture, "database", 50);
-    database.resources.token_stack = Some("shop".into());
+    database.resources.restricted_stack = Some("shop".into());
     start_ready(&fixture, &database).await?;
     assert!(fixture.run(&holder(&fixture, "unreserved", 18)).await?.0.oom_killed);
     assert!(fixture.run(&fixture.shell("leak", LEAK)).await?.0.oom_killed);
     assert!(matches!(fixture.runtime.state("database").await?, State::Running { .. }));
-    Ok(())
-}
-
-#[tokio::test]
-async fn the_reservation_of_a_token_without_a_quota_takes_nothing_from_others() -> Result<()> {
-    let Some(fixture) = small_node().await? else { return Ok(()) };
-    fixture.runtime.set_reservations([("idle".to_owned(), 76 << 20), ("greedy".to_owned(), 76 << 20)].into());
-    let of_token = |mut spec: ContainerSpec| {
-        spec.resources.token_stack = Some("shop".into());
-        spec
-    };
-    start_ready(&fixture, &of_token(holder(&fixture, "idle", 1))).await?;
-    start_ready(&fixture, &holder(&fixture, "unreserved", 45)).await?;
-    assert!(fixture.run(&of_token(fixture.shell("greedy", LEAK))).await?.0.oom_killed);
-    assert!(matches!(fixture.runtime.state("unreserved").await?, State::Running { .. }));
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_token_gets_half_of_what_the_kernel_counts_for_each_user() -> Result<()> {
-    let Some(fixture) = small_node().await? else { return Ok(()) };
-    let mut limits = Vec::new();
-    for (id, stack) in [("plain", None), ("token", Some("shop".to_owned()))] {
-        let mut spec = fixture.shell(id, "ulimit -Hn; ulimit -Hi; ulimit -Hq");
-        let unlimited = skep_runtime::Ulimit { name: "nofile".into(), soft: u64::MAX, hard: u64::MAX };
-        spec.process.ulimits.extend(stack.is_some().then_some(unlimited));
-        spec.resources.token_stack = stack;
-        let output = fixture.run(&spec).await?.1;
-        limits.push(output.iter().map(|line| line.trim().parse()).collect::<Result<Vec<u64>, _>>()?);
-    }
-    assert_eq!(limits[0].len(), 3);
-    assert_eq!(Vec::from_iter(limits[0].iter().map(|limit| limit / 2)), limits[1]);
     Ok(())
 }
 

@@ -20,14 +20,12 @@ pub(super) struct AttachedSandbox {
     lease: Option<Ipv4Addr>,
     bound_ports: Vec<BoundPort>,
     callers: Option<Callers>,
-    confined: bool,
 }
 
 impl AttachedSandbox {
     fn is_same(&self, other: &Self) -> bool {
         let sandbox = Arc::ptr_eq(&self.sandbox, &other.sandbox) || self.sandbox == other.sandbox;
         sandbox
-            && self.confined == other.confined
             && (self.lease, &self.bound_ports, &self.callers) == (other.lease, &other.bound_ports, &other.callers)
     }
 
@@ -50,8 +48,8 @@ impl State {
         let attached = |id: &String, lease: Option<Ipv4Addr>| {
             let sandbox = desired.attachments.get(id)?.clone();
             let bound_ports = desired.bound_ports.get(id).cloned().unwrap_or_default();
-            let (callers, confined) = (desired.callers.get(id).cloned(), desired.confined.contains_key(id));
-            Some(AttachedSandbox { sandbox, lease, bound_ports, callers, confined })
+            let callers = desired.callers.get(id).cloned();
+            Some(AttachedSandbox { sandbox, lease, bound_ports, callers })
         };
         let open: BTreeMap<_, _> =
             facts.sandboxes.iter().map(|(id, lease)| (id.clone(), attached(id, *lease))).collect();
@@ -179,9 +177,6 @@ impl State {
                 substitute::in_sandbox(&self.topology, sandbox, host_ports, &mut namespace);
                 if let Some(callers) = callers {
                     sandbox::limit_callers(&self.topology, sandbox, &mut namespace, callers);
-                }
-                if attached.confined {
-                    sandbox::limit_next_hops(&mut namespace);
                 }
                 namespace
             });

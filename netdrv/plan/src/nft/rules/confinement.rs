@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use skep_common::reach::METADATA;
-use skep_nftables::{Base, CmpOp, CtDirection, CtKey, Expr, Family, Reg, Reject, Rule, Verdict, ct_state, ct_status};
+use skep_nftables::{Base, CmpOp, CtDirection, CtKey, Expr, Family, Reg, Reject, Rule, Verdict, ct_status};
 
 use super::SOURCE_MAC;
 use super::host::load_destination_proto_port;
@@ -16,10 +16,6 @@ use crate::desired::{Protocol, ROUTER_PORTS};
 
 /// Name of the set of confined containers.
 pub(crate) const CONFINED: &str = "confined";
-/// Name of the map from a confined container to the chain that counts the connections of its stack.
-pub(crate) const COUNTERS: &str = "counters";
-/// Name of the map from a confined container to the chain that limits the next hops of its stack.
-pub(crate) const HOP_LIMITS: &str = "hop-limits";
 /// Name of the set of containers that may call metadata services.
 pub(crate) const GRANTED_METADATA: &str = "granted-metadata";
 /// Name of the set `container . port` of the nodes' ports that a container may call.
@@ -42,23 +38,6 @@ pub(crate) fn from_confined(chain: &str) -> Rule {
     load_container(Rule::tagged(format!("from-confined {chain}")).payload(Base::Link, SOURCE_MAC, CmpOp::Eq, &OUI))
         .in_set(CONFINED, Reg(0))
         .verdict(Verdict::Goto(chain.into()))
-}
-
-/// A new connection from a container in map `counters`: go to its chain.
-pub(crate) fn count_new() -> Rule {
-    let new = Rule::tagged("count-new").ct_bits(CtKey::State, ct_state::NEW);
-    load_container(new.payload(Base::Link, SOURCE_MAC, CmpOp::Eq, &OUI)).verdict_map(COUNTERS, Reg(0))
-}
-
-/// From a container in map `hop-limits`, except replies: go to its chain.
-pub(crate) fn count_next_hops() -> Vec<Rule> {
-    let from = load_container(Rule::tagged("count-next-hops").payload(Base::Link, SOURCE_MAC, CmpOp::Eq, &OUI));
-    vec![accept_replies(), from.verdict_map(HOP_LIMITS, Reg(0))]
-}
-
-/// Drops a new connection while `limit` others are open. Closed ones don't count; the kernel evicts them if it has to.
-pub(crate) fn drop_above(limit: u32) -> Rule {
-    Rule::tagged(format!("drop-above {limit}")).expr(Expr::ConnectionsOver(limit)).verdict(Verdict::Drop)
 }
 
 /// The rules for packets to a process of this node, at any address. `router`: see [`to_own_router`].

@@ -120,7 +120,6 @@ pub fn facts(desired: &Desired, slots: &Slots) -> Facts {
         slots: slots.clone(),
         behind_nat: false,
         bridged: false,
-        max_tracked_connections: 0,
         router: false,
         limits: BTreeMap::new(),
     }

@@ -433,7 +433,6 @@ fn security(record: &v1::LocalContainer, wanted: &v1::ContainerSpec) -> Security
         cap_add: wanted.capability_add.clone(),
         cap_drop: wanted.capability_drop.clone(),
         seccomp: seccomp(wanted),
-        sparse_allocation: false,
         fence: None,
         apparmor: wanted.privileges.as_ref().map(|privileges| privileges.apparmor.clone()).unwrap_or_default(),
         selinux: wanted.privileges.as_ref().map(|privileges| privileges.selinux.clone()).unwrap_or_default(),

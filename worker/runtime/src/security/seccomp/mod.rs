@@ -162,6 +162,7 @@ const ADMIN_FAMILIES: &[i32] = &[libc::AF_KEY, libc::AF_PPPOX, libc::AF_CAN, lib
 
 /// Codes of BPF instructions, and the result that makes a system call fail.
 const LOAD: u16 = 0x20;
+const AND: u16 = 0x54;
 const IF_EQUAL: u16 = 0x15;
 const IF_GREATER: u16 = 0x25;
 const RETURN: u16 = 0x06;
@@ -241,6 +242,9 @@ pub(crate) fn compile(caps: &[&str]) -> Result<Vec<u64>, Error> {
         };
     }
     let mut program = refuse_newer_calls();
+    if !caps.contains(&"CAP_SYS_ADMIN") {
+        program.extend(refuse_btrfs_ioctls()?);
+    }
     program.extend(export(&context)?);
     Ok(program)
 }
@@ -274,36 +278,43 @@ fn refuse_newer_calls() -> Vec<u64> {
     program
 }
 
-/// Makes a filter stricter, for the container of a token.
-pub(crate) fn for_token(program: &[u64]) -> Result<Vec<u64>, Error> {
-    let max_events = std::fs::read_to_string("/proc/sys/fs/aio-max-nr").ok().and_then(|text| text.trim().parse().ok());
-    let machine = rustix::system::sysinfo();
-    let memory = machine.totalram as usize * machine.mem_unit as usize;
-    Ok([refuse_scarce_aio(max_events.unwrap_or(0), memory)?, without_hidden_families(program)].concat())
-}
-
-/// Instructions that make `io_setup` fail as on a kernel without it, if `memory` bytes suffice to take all of the
-/// machine's `max_events`. Otherwise the container's memory is its limit, because the rings count for that.
-fn refuse_scarce_aio(max_events: usize, memory: usize) -> Result<Vec<u64>, Error> {
-    /// A ring has at least two slots of 32 bytes for each event.
-    const EVENT_BYTES: usize = 64;
+/// Instructions that make the ioctls of btrfs fail as on another file system, except those that clone open files.
+///
+/// Several of them need no capability, and reach beyond a bind mount. Older kernels take a snapshot of the whole
+/// subvolume around a volume, which may be the node's data directory. Files in a nested subvolume would also be missing
+/// in a standby copy.
+fn refuse_btrfs_ioctls() -> Result<Vec<u64>, Error> {
+    /// The lower half of the second argument in `seccomp_data`.
+    const REQUEST: u32 = 24;
+    const BTRFS: u32 = 0x9400;
+    const FICLONE: u32 = 0x9409;
+    const FICLONERANGE: u32 = 0x940d;
+    const FIDEDUPERANGE: u32 = 0x9436;
     let mut program = Vec::new();
-    for (arch, token, ..) in TABLES.iter().filter(|_| max_events < memory / EVENT_BYTES) {
-        let call = ScmpSyscall::from_name_by_arch("io_setup", *arch)?.as_raw_syscall();
+    for (arch, token, ..) in TABLES {
+        let ioctl = ScmpSyscall::from_name_by_arch("ioctl", *arch)?.as_raw_syscall();
         program.extend([
             instruction(LOAD, 0, 0, 4),
-            instruction(IF_EQUAL, 0, 3, *token),
+            instruction(IF_EQUAL, 0, 10, *token),
             instruction(LOAD, 0, 0, 0),
-            instruction(IF_EQUAL, 0, 1, call.cast_unsigned()),
-            instruction(RETURN, 0, 0, ERRNO | libc::ENOSYS.unsigned_abs()),
+            instruction(IF_EQUAL, 0, 8, ioctl.cast_unsigned()),
+            instruction(LOAD, 0, 0, REQUEST),
+            // Its type and number, without size and direction.
+            instruction(AND, 0, 0, 0xffff),
+            instruction(IF_EQUAL, 5, 0, FICLONE),
+            instruction(IF_EQUAL, 4, 0, FICLONERANGE),
+            instruction(IF_EQUAL, 3, 0, FIDEDUPERANGE),
+            instruction(AND, 0, 0, 0xff00),
+            instruction(IF_EQUAL, 0, 1, BTRFS),
+            instruction(RETURN, 0, 0, ERRNO | libc::ENOTTY.unsigned_abs()),
         ]);
     }
     Ok(program)
 }
 
 /// Makes a filter refuse to create sockets through socketcall(2), where the family is behind a pointer. Each program on
-/// x86-64 can make that call. Only for the containers of tokens, because 32-bit glibc has no other way to a socket.
-fn without_hidden_families(program: &[u64]) -> Vec<u64> {
+/// x86-64 can make that call. Only for restricted stacks, because 32-bit glibc has no other way to a socket.
+pub(crate) fn without_hidden_families(program: &[u64]) -> Vec<u64> {
     const SOCKET: u32 = 1;
     const SOCKETPAIR: u32 = 8;
     let first = [
@@ -385,7 +396,13 @@ mod tests {
     /// Runs a filter like the kernel, for a call with this first argument.
     #[cfg(target_arch = "x86_64")]
     fn passes(program: &[u64], arch: u32, call: u32, [low, high]: [u32; 2]) -> bool {
-        let (data, mut loaded, mut next) = ([call, arch, 0, 0, low, high], 0, 0);
+        evaluate(program, [call, arch, 0, 0, low, high, 0, 0])
+    }
+
+    /// Whether a filter allows the call with these first words of `seccomp_data`.
+    #[cfg(target_arch = "x86_64")]
+    fn evaluate(program: &[u64], data: [u32; 8]) -> bool {
+        let (mut loaded, mut next) = (0, 0);
         loop {
             let [code, _, yes, no, operand @ ..] = program[next].to_le_bytes();
             let operand = u32::from_le_bytes(operand);
@@ -393,6 +410,7 @@ mod tests {
             next += 1;
             match code.into() {
                 LOAD => loaded = data[operand as usize / 4],
+                AND => loaded &= operand,
                 IF_EQUAL => next += skip(loaded == operand),
                 IF_GREATER => next += skip(loaded > operand),
                 // "If greater or equal", and "always".
@@ -431,17 +449,22 @@ mod tests {
 
     #[test]
     #[cfg(target_arch = "x86_64")]
-    fn a_token_has_asynchronous_io_only_if_it_can_not_take_all() {
-        let (native, default) = (0xc000_003e, compile(&caps::DEFAULT).unwrap());
-        assert!(!refuse_scarce_aio((1 << 31) - 1, 1 << 40).unwrap().is_empty(), "a large machine");
-        assert!(refuse_scarce_aio(1 << 34, 1 << 40).unwrap().is_empty(), "the unit on a large machine");
-        for (max_events, allowed) in [(65_536, false), ((1 << 24) - 1, false), (1 << 24, true)] {
-            let program = [refuse_scarce_aio(max_events, 1 << 30).unwrap(), default.clone()].concat();
-            for (arch, call) in [(native, 206), (native, 0x4000_0000 + 543), (X86, 245)] {
-                assert_eq!(passes(&program, arch, call, [1, 0]), allowed, "call {call} with {max_events}");
+    fn no_container_snapshots_or_removes_a_subvolume_of_btrfs() {
+        let (default, admin) = (compile(&caps::DEFAULT).unwrap(), compile(&CAPABILITIES).unwrap());
+        // Both versions of SNAP_CREATE and SNAP_DESTROY, SUBVOL_CREATE, SUBVOL_SETFLAGS and GET_SUBVOL_ROOTREF.
+        let refused = [0x5000_9401, 0x5000_9417, 0x5000_940f, 0x5000_943f, 0x5000_940e, 0x4008_941a, 0xd000_943d];
+        // FICLONE, FICLONERANGE, FIDEDUPERANGE and TCGETS.
+        let allowed = [0x4004_9409, 0x4020_940d, 0xc018_9436, 0x5401];
+        for (arch, ioctl) in [(0xc000_003e, 16), (0xc000_003e, 0x4000_0000 + 514), (X86, 54)] {
+            // The kernel ignores the upper half of the request.
+            for high in [0, 1] {
+                let is_allowed = |program, request| evaluate(program, [ioctl, arch, 0, 0, 3, 0, request, high]);
+                assert!(refused.iter().all(|request| !is_allowed(&default, *request)), "call {ioctl}");
+                assert!(refused.iter().all(|request| is_allowed(&admin, *request)), "call {ioctl}");
+                assert!(allowed.iter().all(|request| is_allowed(&default, *request)), "call {ioctl}");
             }
-            assert!(passes(&program, native, 0, [0, 0]), "read");
         }
+        assert!(evaluate(&default, [0, 0xc000_003e, 0, 0, 3, 0, refused[0], 0]), "read");
     }
 
     #[test]
