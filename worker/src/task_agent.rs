@@ -58,7 +58,7 @@ impl skep_engine::Agent for TaskAgent {
             if spec.registry_auth.is_empty() {
                 // The task may come from the stored assignments, which have no credentials. A manager sends them again.
                 let mut assigned = self.assigned.clone();
-                drop(tokio::time::timeout(FILES_TIMEOUT, assigned.wait_for(|held| held.is_confirmed())).await);
+                drop(tokio::time::timeout(FILES_TIMEOUT, assigned.wait_for(|current| current.is_confirmed())).await);
                 spec.registry_auth = container::registry_auth(&assigned.borrow(), &spec).unwrap_or_default();
             }
             self.images.ensure(&spec).await.map_err(|error| skep_engine::Error::Invalid(error.explain(&spec.image)))
@@ -72,7 +72,7 @@ impl skep_engine::Agent for TaskAgent {
     fn await_start<'a>(&'a self, task_id: &'a TaskId) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let mut assigned = self.assigned.clone();
-            let delivered = assigned.wait_for(|held| translate::can_start(held, task_id));
+            let delivered = assigned.wait_for(|current| translate::can_start(current, task_id));
             drop(tokio::time::timeout(FILES_TIMEOUT, delivered).await);
         })
     }

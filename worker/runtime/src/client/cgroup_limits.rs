@@ -60,7 +60,7 @@ impl Runtime {
                     if round == 0 {
                         inner.workloads.release_ended();
                     }
-                    // A kill has to be known before its task is proven.
+                    // A kill has to be known before its task is verified.
                     let kills = memory_kills();
                     if round == 0 || kills != known_kills {
                         inner.workloads.new_hits().iter().for_each(|(id, resource)| inner.note_hit(id, *resource));
