@@ -83,13 +83,6 @@ fn may_run(container: &LocalContainer, volume: &str, plan: &BackupPlan) -> bool 
     !plan.is_confined || mount_options(container, volume).any(|options| plan.is_stated_by(&options.labels))
 }
 
-/// Whether a token has deployed a container that mounts a volume. One that is gone counts as a token's.
-pub(crate) fn is_of_token(engine: &Engine, container: &str, volume: &str) -> bool {
-    let users = engine.containers().running_users(volume);
-    let user = users.iter().find(|user| user.record.id == container);
-    user.is_none_or(|user| mount_options(&user.record, volume).any(|options| !options.only_of_stack.is_empty()))
-}
-
 /// The container for a command that an earlier daemon did not run: the same one, or its successor. `None`: none runs.
 pub(crate) fn container_of_pending(engine: &Engine, volume: &str, pending: &PendingCommand) -> Option<String> {
     let mut ids = engine.containers().running_users(volume).into_iter().map(|user| user.record.id.clone());

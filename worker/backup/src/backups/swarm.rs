@@ -17,7 +17,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::{Backups, Inner, PASSWORD, Secrets, failed, location};
-use crate::images;
+use crate::{images, output};
 use crate::plan::parse_env;
 use crate::repository::{Context, Location, Repository};
 
@@ -139,9 +139,12 @@ impl Backups {
                 tracing::warn!(%error, "an image that no node has can't be taken from an earlier backup");
             }
             let scratch = inner.scratch()?;
-            std::fs::write(scratch.path().join(STATE), repository.seal(&content.state)?)?;
+            output::write(&mut repository.seal(&content.state)?.as_slice(), &scratch.path().join(STATE))?;
             let mut errors = images::save(&store, &content.images, scratch.path())?;
-            let (made, _) = repository.back_up(scratch.path(), &content.id, Timestamp::now())?;
+            let made = repository.back_up(scratch.path(), &content.id, Timestamp::now());
+            drop(scratch);
+            repository.clean_up(made.is_err(), &inner.stop);
+            let (made, _) = made?;
             // The earlier snapshots may have the last copy of an image.
             if let Some(keep) = keep.filter(|_| errors.is_empty()) {
                 let removed = repository.keep_newest(&content.id, keep.get(), &made, Timestamp::UNIX_EPOCH);

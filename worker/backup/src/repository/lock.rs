@@ -83,7 +83,25 @@ impl Repository {
         exclusive: bool,
         work: impl FnOnce() -> io::Result<T> + Send,
     ) -> io::Result<T> {
-        let lock = self.acquire(exclusive)?;
+        self.while_holding(self.acquire(exclusive)?, exclusive, work)
+    }
+
+    /// Calls `work` with the exclusive lock. Does nothing if the repository is in use.
+    pub(super) fn if_unused(&self, work: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
+        let own = self.write_lock(true)?;
+        match self.conflicting_lock(&own.id, true, &mut HashMap::new())? {
+            Some(_) => Ok(()),
+            None => self.while_holding(own, true, work),
+        }
+    }
+
+    /// Renews the lock until `work` has ended, and removes it then.
+    fn while_holding<'a, T: Send>(
+        &'a self,
+        lock: OwnLock<'a>,
+        exclusive: bool,
+        work: impl FnOnce() -> io::Result<T> + Send,
+    ) -> io::Result<T> {
         std::thread::scope(|scope| {
             let (_working, ended) = mpsc::channel::<()>();
             scope.spawn(move || {

@@ -40,13 +40,13 @@ impl Repository {
         self.with_lock(true, || {
             let expired = expired()?;
             self.library()?.delete_snapshots(&expired).map_err(library_error)?;
-            self.prune()?;
+            self.prune(&options())?;
             Ok(expired.len())
         })
     }
 
     /// Removes data that no snapshot needs. Needs the exclusive lock.
-    fn prune(&self) -> io::Result<()> {
+    pub(super) fn prune(&self, options: &PruneOptions) -> io::Result<()> {
         // The library refuses an index that lists a lost pack file.
         self.repair_index()?;
         let (library, mut packs) = (self.library()?, Vec::new());
@@ -55,8 +55,7 @@ impl Repository {
         }
         let protected = packs_with_ambiguous_blobs(packs);
         self.backend.protected.lock().clone_from(&protected);
-        let options = options();
-        let pruned = library.prune_plan(&options).and_then(|plan| library.prune(&options, plan));
+        let pruned = library.prune_plan(options).and_then(|plan| library.prune(options, plan));
         // Adds the protected pack files to the index again.
         let repaired = if protected.is_empty() { Ok(()) } else { self.repair_index() };
         pruned.map_err(library_error).and(repaired)

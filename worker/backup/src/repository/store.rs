@@ -23,6 +23,9 @@ const CANCELLED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a file that is read as a whole, in bytes. Index files of large repositories have some megabytes.
 pub(super) const MAX_FILE: u64 = 512 << 20;
 
+/// How the name of a file begins until it is complete. Earlier versions have used the same.
+const PARTIAL_PREFIX: &str = ".tmp";
+
 /// The type of a repository file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FileKind {
@@ -84,6 +87,10 @@ pub(super) trait FileStore: Send + Sync {
     fn remove(&self, path: &str) -> io::Result<()>;
     /// All files of a kind.
     fn list(&self, kind: FileKind) -> io::Result<Vec<Listed>>;
+    /// The paths of pack files that are being written, or were when their writer was killed.
+    fn partial_packs(&self) -> io::Result<Vec<String>> {
+        Ok(Vec::new())
+    }
 }
 
 /// A repository in a directory of this machine.
@@ -135,13 +142,16 @@ impl FileStore for Directory {
     }
 
     fn write(&self, path: &str, content: Vec<u8>) -> io::Result<()> {
+        let is_pack = path.starts_with(&FileKind::Pack.prefix());
         self.with_deadline("write", path, move |path| {
             let parent = path.parent().unwrap_or(path);
             create_directory(parent)?;
             // The temporary file is new and has a random name, so it is never a link or a pipe of somebody else.
-            let mut file = tempfile::NamedTempFile::new_in(parent)?;
-            // Check the free space, because the node's own state may be on the same disk.
-            skep_tree::check_room(file.as_file(), content.len() as u64)?;
+            let mut file = tempfile::NamedTempFile::with_prefix_in(PARTIAL_PREFIX, parent)?;
+            // The node's own state may be on the same disk. The other files are small, and the removal of data needs them.
+            if is_pack {
+                skep_tree::check_room(file.as_file(), content.len() as u64)?;
+            }
             file.write_all(&content)?;
             file.as_file().sync_all()?;
             file.persist(path)?;
@@ -167,6 +177,19 @@ impl FileStore for Directory {
                     (0..=u8::MAX).try_for_each(|byte| list(&top.join(format!("{byte:02x}")), &mut found))?
                 }
                 _ => list(top, &mut found)?,
+            }
+            Ok(found)
+        })
+    }
+
+    fn partial_packs(&self) -> io::Result<Vec<String>> {
+        self.with_deadline("read", FileKind::Pack.directory(), |top| {
+            let mut found = Vec::new();
+            for directory in (0..=u8::MAX).map(|byte| format!("{byte:02x}")) {
+                let entries = fs::read_dir(top.join(&directory)).into_iter().flatten().map_while(Result::ok);
+                let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+                let partial = names.filter(|name| name.starts_with(PARTIAL_PREFIX)).take(MAX_FILES - found.len());
+                found.extend(partial.map(|name| format!("{}{directory}/{name}", FileKind::Pack.prefix())));
             }
             Ok(found)
         })
