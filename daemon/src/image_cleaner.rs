@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use skep_api::Images;
 use skep_image::{ImageUse, Store};
+use skep_tree::{DiskUsage, Supply};
 
 /// How often the images are looked at while the disk has room.
 const INTERVAL: Duration = Duration::from_secs(600);
@@ -39,13 +40,15 @@ pub struct Policy {
 struct DiskSpace {
     size: u64,
     used: u64,
+    /// Few bytes or inodes are free.
+    is_under_pressure: bool,
 }
 
 impl DiskSpace {
     fn of(store: &Store) -> std::io::Result<Self> {
-        let disk = rustix::fs::statvfs(store.path())?;
-        let size = disk.f_blocks.saturating_mul(disk.f_frsize);
-        Ok(Self { size, used: size.saturating_sub(disk.f_bavail.saturating_mul(disk.f_frsize)) })
+        let disk = DiskUsage::of(store.path())?;
+        let Supply { free, total } = disk.bytes;
+        Ok(Self { size: total, used: total.saturating_sub(free), is_under_pressure: disk.is_under_pressure() })
     }
 
     fn is_above(self, percent: u8) -> bool {
@@ -57,8 +60,8 @@ impl Policy {
     /// Whether an image that nothing uses is removed.
     fn removes(self, image: &ImageUse, disk: DiskSpace, now: SystemTime) -> bool {
         let unused = now.duration_since(image.used).unwrap_or_default();
-        let as_leftover =
-            |after: Duration| unused > after || (disk.is_above(LEFTOVERS_ABOVE) && unused > RECENT_LEFTOVER);
+        let needs_space = disk.is_under_pressure || disk.is_above(LEFTOVERS_ABOVE);
+        let as_leftover = |after: Duration| unused > after || (needs_space && unused > RECENT_LEFTOVER);
         (image.leftover && self.leftovers_after.is_some_and(as_leftover))
             || self.unused_for.is_some_and(|most| unused > most)
             || (self.disk_above.is_some_and(|percent| disk.is_above(percent)) && unused > RECENT_USE)
@@ -85,7 +88,7 @@ pub(crate) async fn run(policy: Policy, store: Arc<Store>, images: Images) {
 }
 
 /// Does nothing unless `is_due` is set or the disk is nearly full.
-async fn clean(policy: Policy, store: &Arc<Store>, images: &Images, is_due: bool) -> anyhow::Result<()> {
+pub(crate) async fn clean(policy: Policy, store: &Arc<Store>, images: &Images, is_due: bool) -> anyhow::Result<()> {
     let reader = Arc::clone(store);
     let read = move || -> anyhow::Result<_> {
         let disk = DiskSpace::of(&reader)?;
@@ -138,7 +141,7 @@ mod tests {
 
     /// Each image has a tenth of the disk. `images`: the id, for how long it was not used, and whether it is a
     /// leftover.
-    fn removed(policy: Policy, used: u64, images: &[(&str, Duration, bool)]) -> String {
+    fn removed(policy: Policy, used: u64, is_under_pressure: bool, images: &[(&str, Duration, bool)]) -> String {
         let now = SystemTime::UNIX_EPOCH + hours(1000);
         let image = |&(id, unused, leftover): &(&str, Duration, bool)| ImageUse {
             id: id.to_owned(),
@@ -147,7 +150,7 @@ mod tests {
             leftover,
             references: Vec::new(),
         };
-        select(policy, DiskSpace { size: 100, used }, images.iter().map(image).collect(), now).join(" ")
+        select(policy, DiskSpace { size: 100, used, is_under_pressure }, images.iter().map(image).collect(), now).join(" ")
     }
 
     #[test]
@@ -163,7 +166,7 @@ mod tests {
         let images = [("new", hours(0), false), ("old", hours(100), false), ("middle", hours(20), false)];
         for (unused, above, used, expected) in table {
             let policy = Policy { unused_for: unused.map(hours), disk_above: above, leftovers_after: None };
-            assert_eq!(removed(policy, used, &images), expected, "{policy:?} {used}");
+            assert_eq!(removed(policy, used, false, &images), expected, "{policy:?} {used}");
         }
     }
 
@@ -178,8 +181,9 @@ mod tests {
         ];
         let policy = Policy { leftovers_after: Some(LEFTOVERS_AFTER), ..Policy::default() };
         for (used, expected) in [(10, "old"), (90, "old"), (100, "old recent")] {
-            assert_eq!(removed(policy, used, &images), expected, "{used}");
+            assert_eq!(removed(policy, used, false, &images), expected, "{used}");
         }
-        assert_eq!(removed(Policy::default(), 100, &images), "");
+        assert_eq!(removed(policy, 10, true, &images), "old recent", "few inodes are free");
+        assert_eq!(removed(Policy::default(), 100, true, &images), "");
     }
 }

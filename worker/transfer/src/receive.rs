@@ -3,14 +3,13 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, FallocateFlags, FileType, Mode, OFlags, fallocate, fstatvfs, linkat, mkdirat, mknodat, openat, symlinkat,
+    AtFlags, FallocateFlags, FileType, Mode, OFlags, fallocate, linkat, mkdirat, mknodat, openat, symlinkat,
     syncfs, unlinkat,
 };
 use skep_proto::v1::tree_change::Kind;
@@ -20,8 +19,6 @@ use skep_tree::{MAX_DEPTH, root};
 use crate::walk::{Pinned, total_length};
 use crate::{Error, attributes};
 
-/// The inodes that stay free, but at most a tenth of all.
-const MIN_FREE_INODES: u64 = 10_000;
 /// The kernel's limit for the bytes of a name.
 const MAX_NAME_BYTES: usize = 255;
 
@@ -64,13 +61,7 @@ impl TreeReceiver {
     /// # Errors
     /// It has not.
     pub fn require_room(&self, bytes: u64) -> Result<(), Error> {
-        skep_tree::check_room(&self.top, bytes)?;
-        let disk = fstatvfs(&self.top)?;
-        if disk.f_ffree < MIN_FREE_INODES.min(disk.f_files / 10) {
-            let why = format!("only {} inodes are free", disk.f_ffree);
-            return Err(io::Error::new(io::ErrorKind::StorageFull, why).into());
-        }
-        Ok(())
+        Ok(skep_tree::check_room(&self.top, bytes)?)
     }
 
     /// Applies a piece. After the last piece of a pass, call [`TreeReceiver::sync`] or [`TreeReceiver::finish`].

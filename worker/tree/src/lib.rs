@@ -24,7 +24,7 @@ use rustix::io::Errno;
 
 pub use copy::{Exact, MAX_DEPTH, Rules, attributes, copy, copy_directory, write};
 pub use link::link_directory;
-pub use room::{check as check_room, spare_bytes};
+pub use room::{DiskUsage, Supply, Threshold, check as check_room, check_tree as check_room_for_tree, spare_bytes};
 pub use root::Root;
 
 /// User and group of a file by number.

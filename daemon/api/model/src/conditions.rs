@@ -102,6 +102,7 @@ pub enum ConditionKind {
     DiskFull,
     DiskHangs,
     DiskError,
+    DiskUsage,
     ImageDamaged,
     MemoryLow,
     NetworkError,

@@ -6,8 +6,7 @@ use skep_proto::id::{ServiceId, TaskId};
 use skep_proto::v1::{ConditionKind, DiskConsumer, DiskConsumerKind, DiskFault, Node};
 use skep_state::State;
 
-use super::finding::Finding;
-use super::nodes::size;
+use super::finding::{Finding, size};
 use super::subjects;
 
 /// A finding for each consumer that still exists.
@@ -55,7 +54,7 @@ fn of_container(state: &State, node: &Node, consumer: &DiskConsumer, usage: &str
     let hint = if consumer.kind() == DiskConsumerKind::Logs {
         format!("log less, or lower the limit: skep service update --log-opt max-size=10m {}", service.name())
     } else {
-        format!("delete files in the container, or stop the service: skep service rm {}", service.name())
+        format!("delete files in the container, or remove the service: skep service rm {}", service.name())
     };
     Some(Finding::new(&subjects::service(&service), ConditionKind::DiskUsage, message).hint(hint))
 }

@@ -158,3 +158,10 @@ pub(super) fn explained(summary: &str, details: &str) -> String {
     let details = details.strip_prefix("task: ").unwrap_or(details);
     if details.is_empty() { summary.to_owned() } else { format!("{summary}: {details}") }
 }
+
+/// Bytes in the largest unit that leaves two digits: nodes report approximate numbers.
+pub(super) fn size(bytes: u64) -> String {
+    let units = [(1_000_000_000_000, "TB"), (1_000_000_000, "GB"), (1_000_000, "MB"), (1000, "kB")];
+    let (unit, name) = units.into_iter().find(|(unit, _)| bytes / unit >= 10).unwrap_or((1, "B"));
+    format!("{} {name}", bytes / unit)
+}

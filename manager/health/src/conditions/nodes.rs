@@ -25,7 +25,7 @@ use skep_domain::allocate::uses_ingress;
 use skep_admission::membership::family_conflict;
 use skep_domain::defaults;
 
-use super::finding::{Finding, FindingId, Findings, explained};
+use super::finding::{size, Finding, FindingId, Findings, explained};
 use super::observations::Observations;
 use super::subjects;
 
@@ -465,11 +465,4 @@ fn isolated_nodes(state: &State) -> BTreeSet<&NodeId> {
             && absence(state, node).is_none()
     };
     state.nodes().filter(is_isolated).map(|node| node.id()).collect()
-}
-
-/// Bytes in the largest unit that leaves two digits: nodes report approximate numbers.
-pub(super) fn size(bytes: u64) -> String {
-    let units = [(1_000_000_000_000, "TB"), (1_000_000_000, "GB"), (1_000_000, "MB"), (1000, "kB")];
-    let (unit, name) = units.into_iter().find(|(unit, _)| bytes / unit >= 10).unwrap_or((1, "B"));
-    format!("{} {name}", bytes / unit)
 }

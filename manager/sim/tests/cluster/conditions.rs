@@ -154,6 +154,18 @@ fn causes_come_first_and_what_suffers_is_below_them() {
         ),
         ("a disk is nearly full", |w| report(w, "node1", [disk(DiskState::Low)]), &["node1 disk-low"], "of 21 GB"),
         (
+            "a volume and a task fill a disk",
+            |w| {
+                let volume = DiskConsumer { name: "data".into(), used: 15 << 30, ..DiskConsumer::default() };
+                let (kind, task_id) = (DiskConsumerKind::WritableLayer.into(), live(w, "db").id);
+                let layer = DiskConsumer { kind, task_id, used: 90 << 20, growth: 40 << 20, ..DiskConsumer::default() };
+                let (state, consumers) = (DiskState::Low.into(), vec![volume, layer]);
+                report(w, "node1", [Fault::Disk(DiskFault { state, consumers, ..DiskFault::default() })]);
+            },
+            &["node1 disk-low", ">data disk-usage", ">db disk-usage"],
+            "the writable layer of task db.1 uses 94 MB on host-node1 and is growing (+41 MB since the disk ran low)",
+        ),
+        (
             "a disk hangs",
             |w| report(w, "node2", [disk(DiskState::Stalled)]),
             &["node2 disk-hangs!", ">web at-risk"],

@@ -2,6 +2,7 @@
 
 mod backup;
 mod boot;
+mod disk_pressure;
 mod faults;
 mod force_new_cluster;
 mod full_disks;

@@ -1,38 +1,34 @@
 //! Turns the usage of a file system into a level. Pure.
 
 use skep_proto::v1::{DiskFault, DiskState};
+use skep_tree::{DiskUsage, Supply, Threshold};
 
 const MIB: u64 = 1 << 20;
 
-/// A level begins when less is free than both of these: the total divided by the first number, and the second number.
-type Threshold = (DiskState, u64, u64);
+/// Each level with the free amount below which it begins, the worst one first.
+type Levels = &'static [(DiskState, Threshold)];
 
-/// For the data directory. `Full` is the space that the image store leaves free.
-const DATA_BYTES: &[Threshold] =
-    &[(DiskState::Exhausted, 50, 4 * MIB), (DiskState::Full, 10, 256 * MIB), (DiskState::Low, 5, 2048 * MIB)];
-const DATA_INODES: &[Threshold] =
-    &[(DiskState::Exhausted, 100, 32), (DiskState::Full, 50, 2000), (DiskState::Low, 10, 50_000)];
-const VOLUME_BYTES: &[Threshold] = &[(DiskState::Full, 20, 32 * MIB), (DiskState::Low, 10, 2048 * MIB)];
-const VOLUME_INODES: &[Threshold] = &[(DiskState::Full, 100, 100), (DiskState::Low, 10, 50_000)];
+const DATA_BYTES: Levels = &[
+    (DiskState::Exhausted, Threshold { divisor: 50, most: 4 * MIB }),
+    (DiskState::Full, Threshold::RESERVE_BYTES),
+    (DiskState::Low, Threshold::PRESSURE_BYTES),
+];
+const DATA_INODES: Levels = &[
+    (DiskState::Exhausted, Threshold { divisor: 100, most: 32 }),
+    (DiskState::Full, Threshold::RESERVE_INODES),
+    (DiskState::Low, Threshold::PRESSURE_INODES),
+];
+const VOLUME_BYTES: Levels = &[
+    (DiskState::Full, Threshold { divisor: 20, most: 32 * MIB }),
+    (DiskState::Low, Threshold { divisor: 10, most: 2048 * MIB }),
+];
+const VOLUME_INODES: Levels = &[
+    (DiskState::Full, Threshold { divisor: 100, most: 100 }),
+    (DiskState::Low, Threshold { divisor: 10, most: 50_000 }),
+];
 /// With this much in the blocks that are reserved for root, the daemon can still start containers. Twice what ext4
 /// keeps for itself.
 const ROOT_BYTES: u64 = 32 * MIB;
-
-/// Bytes or inodes. File systems without a limit have a total of 0.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Supply {
-    pub(super) free: u64,
-    pub(super) total: u64,
-}
-
-/// The usage of a file system.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct DiskUsage {
-    /// What users other than root can use, as most containers are.
-    pub(super) bytes: Supply,
-    pub(super) free_for_root: u64,
-    pub(super) inodes: Supply,
-}
 
 /// The fault of a file system. `volume` is empty for the data directory. `known`: the fault that was reported last.
 pub(super) fn judge(volume: &str, usage: &DiskUsage, known: Option<&DiskFault>) -> Option<DiskFault> {
@@ -54,17 +50,17 @@ pub(super) fn judge(volume: &str, usage: &DiskUsage, known: Option<&DiskFault>) 
         (known.state(), known.inodes) == (state, inodes) && more / 2 < less.max(noise)
     };
     let new =
-        || DiskFault { volume: volume.to_owned(), state: state.into(), inodes, free, total, error: String::new() };
+        || DiskFault { volume: volume.to_owned(), state: state.into(), inodes, free, total, ..DiskFault::default() };
     Some(known.filter(is_similar).cloned().unwrap_or_else(new))
 }
 
 /// The worst level that applies. A level that was reached ends only a quarter above its threshold.
-fn level(supply: Supply, thresholds: &[Threshold], known: Option<DiskState>) -> Option<DiskState> {
-    let applies = |(state, divisor, most): &&Threshold| {
-        let threshold = (supply.total / divisor).min(*most);
+fn level(supply: Supply, levels: Levels, known: Option<DiskState>) -> Option<DiskState> {
+    let applies = |(state, threshold): &&(DiskState, Threshold)| {
+        let threshold = threshold.of(supply);
         supply.free < threshold + if known >= Some(*state) { threshold / 4 } else { 0 }
     };
-    thresholds.iter().find(applies).map(|(state, ..)| *state)
+    levels.iter().find(applies).map(|(state, _)| *state)
 }
 
 #[cfg(test)]
@@ -91,6 +87,8 @@ mod tests {
             ("root can write", "", usage(100_000, 0, 5000, 900_000), Some((Full, false))),
             ("nobody can write", "", usage(100_000, 0, 16, 900_000), Some((Exhausted, false))),
             ("a small disk", "", usage(500, 150, 0, 900_000), None),
+            ("few inodes", "", usage(100_000, 9000, 0, 40_000), Some((Low, true))),
+            ("only the reserve of inodes", "", usage(100_000, 9000, 0, 19_000), Some((Full, true))),
             ("no inodes", "", usage(100_000, 2000, 0, 0), Some((Exhausted, true))),
             ("no limit for inodes", "", unlimited, None),
             ("a volume needs no room for images", "db", usage(100_000, 200, 0, 900_000), Some((Low, false))),

@@ -1,7 +1,6 @@
 //! Tokens and roles. The stack `shop` is that of the tokens, and `bank` is the foreign one.
 
 mod budget;
-mod disk;
 mod one_off;
 mod pipeline;
 mod reach;

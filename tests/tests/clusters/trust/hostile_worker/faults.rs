@@ -31,10 +31,24 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
         ..NodeFacts::default()
     };
     let requests = || v1::RequestFault { status: u32::MAX, unnoticed_seconds: u32::MAX, ..Default::default() };
+    let consumer = |kind: v1::DiskConsumerKind, name: String, task_id: String| v1::DiskConsumer {
+        kind: kind.into(),
+        name,
+        task_id,
+        used: u64::MAX,
+        growth: u64::MAX,
+        partial: true,
+    };
+    let consumers = vec![
+        consumer(v1::DiskConsumerKind::WritableLayer, String::new(), scene.db.task.clone()),
+        consumer(v1::DiskConsumerKind::Logs, error(), String::new()),
+        consumer(v1::DiskConsumerKind::Volume, error(), String::new()),
+        consumer(v1::DiskConsumerKind::Volume, "a".into(), String::new()),
+    ];
     let huge = Kind::Network(v1::NetworkFault { error: "a".repeat(3 << 19) });
     ensure!(scene.impostor.report_facts(facts(vec![huge])).is_err(), "huge facts were accepted");
     scene.impostor.report_facts(facts(vec![
-        Kind::Disk(v1::DiskFault { state: DiskState::Failed.into(), error: error(), ..Default::default() }),
+        Kind::Disk(v1::DiskFault { state: DiskState::Failed.into(), error: error(), consumers, ..Default::default() }),
         Kind::Disk(v1::DiskFault { volume: "a".into(), free: u64::MAX, ..Default::default() }),
         Kind::Limit(v1::LimitFault { container_id: "\x1b[2J".into(), ..Default::default() }),
         Kind::Memory(v1::MemoryFault { available_bytes: u64::MAX, total_bytes: 0 }),
@@ -57,6 +71,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
         Ok(found)
     })?;
     ensure!(found.iter().all(|finding| finding.object != "n2"), "{found:?}");
+    ensure!(found.iter().all(|finding| finding.kind != "disk-usage" || finding.object == "a"), "{found:?}");
     scene.shown("status --all")?;
     Ok(scene.impostor.report_facts(facts(Vec::new()))?)
 }
