@@ -54,11 +54,33 @@ impl GitServer {
 
     /// Runs Git in the repository, with the words of a line. Returns its output.
     pub fn git(&self, line: &str) -> Result<String> {
+        self.git_with_input(line, "")
+    }
+
+    fn git_with_input(&self, line: &str, input: &str) -> Result<String> {
         let mut git = Command::new("git");
         git.args(["-c", "user.name=Ada", "-c", "user.email=ada@example.com"]).args(line.split(' '));
-        let output = git.env("GIT_CONFIG_GLOBAL", "/dev/null").current_dir(self.work_tree()).output()?;
+        git.env("GIT_CONFIG_GLOBAL", "/dev/null").current_dir(self.work_tree());
+        let mut git = git.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        git.stdin.take().context("no input")?.write_all(input.as_bytes())?;
+        let output = git.wait_with_output()?;
         ensure!(output.status.success(), "git {line}: {output:?}");
         Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+    }
+
+    /// Commits the directory `many` with 16 to the power of `levels` empty files, in one small object for each level.
+    /// Returns the id of the commit.
+    pub fn commit_empty_files(&self, levels: usize) -> Result<String> {
+        let mut object = format!("100644 blob {}", self.git("hash-object -w --stdin")?);
+        for _ in 0..levels {
+            let entries: Vec<_> = (0..16).map(|name| format!("{object}\t{name}\n")).collect();
+            object = format!("040000 tree {}", self.git_with_input("mktree", &entries.concat())?);
+        }
+        let others = self.git(&format!("ls-tree {}", self.git("write-tree")?))?;
+        let root = self.git_with_input("mktree", &format!("{others}\n{object}\tmany\n"))?;
+        let commit = self.git(&format!("commit-tree {root} -p HEAD -m many"))?;
+        self.git(&format!("update-ref HEAD {commit}"))?;
+        Ok(commit)
     }
 
     /// Commits files, by path and content. Returns the id of the commit.

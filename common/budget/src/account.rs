@@ -24,12 +24,17 @@ const BUILDS: usize = 2;
 const BUILD_TIME: Duration = Duration::from_secs(120);
 /// How long a build waits for its turn: the other images of a project are before it.
 const BUILD_WAIT: Duration = Duration::from_hours(2);
+/// The CPU time of one step of a log search. A usual pattern needs milliseconds for it.
+const SEARCH_STEP_TIME: Duration = Duration::from_secs(2);
+/// How long a step waits for its turn: as long as a manager waits for the next line of a search.
+const SEARCH_WAIT: Duration = Duration::from_mins(10);
 /// The most streams and waiting requests: the connections of two tokens.
 const MAX_OPEN: usize = 256;
 
 /// The turns of all accounts. Their threads are fewer than the runtime's 512 for blocking work, which Raft needs, too.
 static ALL_REQUESTS: Semaphore = Semaphore::const_new(96);
 static ALL_BUILDS: Semaphore = Semaphore::const_new(24);
+static ALL_SEARCHES: Semaphore = Semaphore::const_new(4);
 
 /// The accounts that have work in progress, for the Engine API and the manager of this process.
 static ACCOUNTS: Mutex<BTreeMap<String, Weak<Account>>> = Mutex::new(BTreeMap::new());
@@ -42,6 +47,7 @@ pub struct Account {
     requests: Arc<Semaphore>,
     calls: Arc<Semaphore>,
     builds: Arc<Semaphore>,
+    searches: Arc<Semaphore>,
     streams: Semaphore,
 }
 
@@ -58,8 +64,10 @@ impl Account {
     }
 
     pub(crate) fn new(max_bytes: usize) -> Arc<Self> {
-        let [requests, calls, builds] = [REQUESTS, REQUESTS, BUILDS].map(|turns| Arc::new(Semaphore::new(turns)));
-        Arc::new(Self { max_bytes, bytes: AtomicIsize::new(0), requests, calls, builds, streams: Semaphore::new(1) })
+        let [requests, calls, builds, searches] =
+            [REQUESTS, REQUESTS, BUILDS, 1].map(|turns| Arc::new(Semaphore::new(turns)));
+        let (bytes, streams) = (AtomicIsize::new(0), Semaphore::new(1));
+        Arc::new(Self { max_bytes, bytes, requests, calls, builds, searches, streams })
     }
 
     /// Waits for the turn of a request.
@@ -75,6 +83,14 @@ impl Account {
     /// Waits for the turn of a build.
     pub async fn build(self: &Arc<Self>) -> Result<Budget, Overrun> {
         self.turn(&self.builds, &ALL_BUILDS, BUILD_WAIT, BUILD_TIME).await
+    }
+
+    /// Waits for the turn of one step of a log search. All searches of a client share one thread of the node, so that
+    /// their number does not matter to other clients.
+    pub async fn search_step(name: &str) -> Result<Budget, Overrun> {
+        // Not the account of its requests, which refuses work beyond `MAX_OPEN`: a search has a step for each task.
+        let account = Self::named(format!("searches of {name}"));
+        account.wait(&account.searches, &ALL_SEARCHES, SEARCH_WAIT, SEARCH_STEP_TIME).await
     }
 
     /// Awaits the next item of a stream. Streams have no end, so they have no budget; all of them share one thread.
@@ -93,6 +109,16 @@ impl Account {
         if Arc::strong_count(self) > MAX_OPEN {
             return Err(Overrun::Busy);
         }
+        self.wait(own, all, wait, time).await
+    }
+
+    async fn wait(
+        self: &Arc<Self>,
+        own: &Arc<Semaphore>,
+        all: &'static Semaphore,
+        wait: Duration,
+        time: Duration,
+    ) -> Result<Budget, Overrun> {
         let turn = async { Some((Arc::clone(own).acquire_owned().await.ok()?, all.acquire().await.ok()?)) };
         let turn = tokio::time::timeout(wait, turn).await.ok().flatten().ok_or(Overrun::Busy)?;
         Ok(Budget::of(Arc::clone(self), time, Some(turn)))

@@ -20,13 +20,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use account::Account;
 pub use scope::{Checked, check, checkpoint, count, exempt};
-pub use threads::{aside, blocking, poll_aside};
+pub use threads::{aside, blocking, on_own_thread, poll_aside};
 
 /// The most threads for the blocking work of one budget.
 const THREADS: usize = 4;
 /// While all budgets together have more memory than this, a client's work ends unless it is small.
 const MAX_ALL_BYTES: usize = 512 << 20;
 const SMALL_BYTES: usize = 4 << 20;
+/// The memory limit of a budget that counts nothing.
+const UNLIMITED: usize = usize::MAX;
 static ALL_BYTES: AtomicIsize = AtomicIsize::new(0);
 
 /// A turn of an account, and one of the node.
@@ -86,6 +88,11 @@ impl Budget {
         Self::of(Account::new(max_bytes), max_time, None)
     }
 
+    /// A budget that only ends when it is cancelled.
+    fn unlimited() -> Self {
+        Self::new(Duration::MAX, UNLIMITED)
+    }
+
     fn of(account: Arc<Account>, max_time: Duration, turn: Option<Permits>) -> Self {
         Self(Arc::new(Balance {
             account,
@@ -108,6 +115,9 @@ impl Budget {
     /// Adds costs. Freeing the memory of others gives no credit below zero.
     fn charge(&self, time: Duration, bytes: isize) {
         let Balance { account, max_time, used_ns, bytes: own, ended, turn, .. } = &*self.0;
+        if account.max_bytes == UNLIMITED {
+            return;
+        }
         let (Ok(before) | Err(before)) = own.try_update(Relaxed, Relaxed, |own| Some(own.saturating_add_signed(bytes)));
         let added = bytes.max(-before.cast_signed());
         let total = account.bytes.fetch_add(added, Relaxed) + added;

@@ -49,3 +49,26 @@ async fn endless_work_blocks_no_other_task_and_ends_with_its_client() {
         assert_eq!(request.await.unwrap().flatten(), Err(Overrun::Cancelled));
     }
 }
+
+#[tokio::test]
+async fn work_without_a_budget_ends_when_nobody_waits_for_it() {
+    for has_own_thread in [false, true] {
+        let ((start, started), (running, ended)) = (oneshot::channel(), oneshot::channel::<()>());
+        let work = move || {
+            let _running = running;
+            start.send(()).map(|()| spin())
+        };
+        let caller =
+            tokio::spawn(async move { if has_own_thread { on_own_thread(work).await } else { blocking(work).await } });
+        started.await.unwrap();
+        caller.abort();
+        assert!(tokio::time::timeout(LONG, ended).await.is_ok());
+    }
+}
+
+#[tokio::test]
+async fn the_searches_of_a_client_wait_only_for_each_other() {
+    let _running = Account::search_step("first").await.unwrap();
+    assert!(tokio::time::timeout(Duration::ZERO, Account::search_step("first")).await.is_err());
+    Account::search_step("second").await.unwrap();
+}

@@ -3,13 +3,13 @@
 //! A second runtime would not do: the connections and tasks that a request starts for the whole node would stay on it.
 
 use std::future::poll_fn;
-use std::panic::resume_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::{Budget, Overrun};
 
@@ -45,17 +45,42 @@ impl Budget {
         });
         poll_aside(&self.0.polls, charged).await
     }
+
+    /// Runs `work` on a thread for blocking work, as the only work of this budget. Dropping the future cancels it.
+    pub async fn run_blocking<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Overrun> {
+        let _cancellation = self.cancel_on_drop();
+        in_pool(move || self.run(work)).await
+    }
 }
 
-/// Runs `work` on a thread for blocking work, with the current budget if there is one. It starts when it is awaited.
+/// Runs `work` on a thread for blocking work, with the current budget. Without one, dropping the future cancels the
+/// work. It starts when it is awaited.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Overrun> {
-    let paid = match Budget::current() {
-        Some(budget) => Some((Arc::clone(&budget.0.threads).acquire_owned().await, budget)),
-        None => None,
-    };
-    let done = tokio::task::spawn_blocking(move || match paid {
-        Some((_thread, budget)) => budget.run(work),
-        None => Ok(work()),
-    });
-    done.await.map_err(|error| error.try_into_panic().map_or(Overrun::Cancelled, |panic| resume_unwind(panic)))?
+    let Some(budget) = Budget::current() else { return Budget::unlimited().run_blocking(work).await };
+    let thread = Arc::clone(&budget.0.threads).acquire_owned().await;
+    in_pool(move || {
+        let _thread = thread;
+        budget.run(work)
+    })
+    .await
+}
+
+/// Runs `work` that waits for a client, such as an upload or a download. Dropping the future cancels it.
+///
+/// It gets a new thread: clients that stall would otherwise take all threads for blocking work, which Raft needs, too.
+pub async fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Overrun> {
+    let budget = Budget::unlimited();
+    let _cancellation = budget.cancel_on_drop();
+    let (sender, receiver) = oneshot::channel();
+    let run = move || drop(sender.send(catch_unwind(AssertUnwindSafe(|| budget.run(work)))));
+    std::thread::Builder::new().name("transfer".to_owned()).spawn(run).map_err(|_| Overrun::Busy)?;
+    receiver.await.map_err(|_| Overrun::Cancelled)?.unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+async fn in_pool<T: Send + 'static>(work: impl FnOnce() -> Result<T, Overrun> + Send + 'static) -> Result<T, Overrun> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| error.try_into_panic().map_or(Overrun::Cancelled, |panic| resume_unwind(panic)))?
 }

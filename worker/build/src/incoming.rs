@@ -66,7 +66,7 @@ impl Incoming {
     /// Adds the next entry. Returns its number if the content must be requested.
     ///
     /// # Errors
-    /// The entry is invalid.
+    /// The entry is invalid, or the disk is nearly full.
     pub fn entry(&mut self, entry: Entry) -> io::Result<Option<u32>> {
         let number = self.next;
         self.next += 1;
@@ -82,6 +82,8 @@ impl Incoming {
             )));
         }
         let directory = self.root.make_directory(parent, Owner::default())?;
+        // An empty file takes an inode, too.
+        skep_tree::check_room(&directory, 0)?;
         match FileType::from_raw_mode(entry.mode) {
             FileType::Directory => {
                 mkdirat(&directory, name, Mode::RWXU)?;

@@ -44,6 +44,12 @@ pub enum Error {
     Failed(String),
 }
 
+impl From<skep_budget::Overrun> for Error {
+    fn from(overrun: skep_budget::Overrun) -> Self {
+        Self::failed("the request was stopped", &overrun)
+    }
+}
+
 impl From<tokio::task::JoinError> for Error {
     fn from(error: tokio::task::JoinError) -> Self {
         Self::failed("a background task panicked or was cancelled", &error)

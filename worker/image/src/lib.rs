@@ -58,7 +58,7 @@ pub use load::Source;
 pub use manifest::{Descriptor, Index, Platform, choose, is_index, platforms};
 pub use pack::{PackEntry, pack_entries};
 pub use reference::Reference;
-pub use skep_tree::check_room;
+pub use skep_tree::{check_room, check_room_for_tree};
 pub use snapshot::{CancelOnDrop, Snapshot, Workspace, digest_of, extract_files, is_archive, pack_files};
 pub use store::remove::{Collected, Removed};
 pub use store::usage::{ImageUse, Layer};

@@ -33,6 +33,7 @@ fn link(from: BorrowedFd<'_>, into: BorrowedFd<'_>, depth: usize, seen: &mut Has
         let Some(stat) = root::lookup(from, &name)? else { continue };
         if root::kind(&stat) == FileType::Directory {
             let inner = root::open_entry(from, &name, OFlags::RDONLY | OFlags::DIRECTORY)?;
+            crate::check_room(into, 0)?;
             mkdirat(into, &name, Mode::RWXU)?;
             let copy = root::open_entry(into, &name, OFlags::RDONLY | OFlags::DIRECTORY)?;
             bytes += link(inner.as_fd(), copy.as_fd(), depth + 1, seen)?;

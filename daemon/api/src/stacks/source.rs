@@ -1,6 +1,5 @@
 //! `/stacks/{name}/source`: the Git repository that a stack follows. This manager fetches its files, and reads none.
 
-use std::io::{self, Write as _};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -14,22 +13,23 @@ use skep_proto::v1::{
     SourceAccess, SourceAccessRequest, SourceChange, SourceChangeResponse, SourcePoll, SourceRefusal, SourceSettings,
 };
 use tokio::time::timeout;
+use tokio_util::io::ReaderStream;
 use skep_domain::source::is_open;
 
 use super::convert;
 use crate::build::builder::Builder;
-use crate::build::git::{self, GitAccess, Login};
+use crate::build::git::{self, GitAccess, Login, Size};
 use crate::protocol::body::{JsonBody, SortedJson};
 use crate::protocol::caller::Caller;
+use crate::protocol::lists::CHUNK_BYTES;
 use crate::protocol::params::{Params, Path};
-use crate::protocol::pipe;
 use crate::{ApiError, Swarm};
 
 /// How long a Git server may take to name the commit of a branch, and to send its files.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECKOUT_TIMEOUT: Duration = Duration::from_mins(15);
-/// The most bytes of a commit's files. The manager and the Git sync service store them, and no quota counts them.
-const MAX_BYTES: u64 = 1 << 30;
+/// The largest commit: twice the files of Linux. The Git sync service stores it, and no quota counts it.
+const MAX_SIZE: Size = Size { entries: 200_000, bytes: 1 << 30 };
 
 /// Lets a stack follow a repository, or ends a pause. The newest commit is then deployed, also if it has failed before.
 ///
@@ -94,19 +94,13 @@ pub(crate) async fn files(
         return Err(ApiError::conflict(format!("this commit is no longer pending for stack {stack}")));
     }
     let workspace = builder.workspace().await?;
-    let (scratch, files, (branch, git_access)) = (workspace.directory()?, workspace.directory()?, remote(&access));
-    let fetched = within(CHECKOUT_TIMEOUT, git::checkout(&branch, git_access, &scratch, &files)).await;
-    if fetched.map_err(ApiError::bad_request)? != access.source().attempt().commit {
+    let (scratch, (branch, git_access)) = (workspace.directory()?, remote(&access));
+    let fetched = within(CHECKOUT_TIMEOUT, git::archive(&branch, git_access, &scratch)).await;
+    let (commit, archive) = fetched.map_err(ApiError::bad_request)?;
+    if commit != access.source().attempt().commit {
         return Err(ApiError::conflict("the branch has another commit now"));
     }
-    let write = move |out: pipe::Writer| -> io::Result<()> {
-        // The workspace deletes the files when it is dropped.
-        let (_workspace, mut archive) = (workspace, tar::Builder::new(out));
-        archive.follow_symlinks(false);
-        archive.append_dir_all(".", files)?;
-        archive.into_inner()?.flush()
-    };
-    let body = pipe::download(|out| async { tokio::task::spawn_blocking(|| write(out)).await? });
+    let body = ReaderStream::with_capacity(tokio::fs::File::from_std(archive), CHUNK_BYTES);
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(body)).into_response())
 }
 
@@ -155,11 +149,11 @@ fn remote(access: &SourceAccess) -> (Repository, GitAccess) {
     // With its prefix, a tag of the same name can't take the place of a protected branch.
     let reference = if branch.is_empty() { branch } else { format!("refs/heads/{branch}") };
     let login = Some(access.credentials.as_str()).filter(|text| !text.is_empty()).map(Login::parse);
-    (Repository { url, reference, directory: String::new() }, GitAccess { login, submodules, max_bytes: MAX_BYTES })
+    (Repository { url, reference, directory: String::new() }, GitAccess { login, submodules, max_size: MAX_SIZE })
 }
 
-/// A commit, or the text of an error.
-async fn within(limit: Duration, work: impl Future<Output = Result<String, git::Error>>) -> Result<String, String> {
+/// The result of `work`, or the text of an error.
+async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, git::Error>>) -> Result<T, String> {
     let late = |_| format!("the server did not respond within {} s", limit.as_secs());
     timeout(limit, work).await.map_err(late)?.map_err(|error| error.why.to_string())
 }

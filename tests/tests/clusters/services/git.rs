@@ -232,3 +232,33 @@ fn the_newest_commit_runs_unless_it_has_failed_or_a_user_has_rolled_back() -> Re
     shop.require_page("built1 bound1 word5")?;
     cluster.down()
 }
+
+#[test]
+fn a_small_commit_with_many_files_keeps_no_inodes_of_a_manager() -> Result<()> {
+    // This disk has 65,536 inodes.
+    let cluster = Cluster::with_disks("gitfiles", 1, 1, 1 << 30)?;
+    let shop = FollowedStack::create(&cluster)?;
+    let free_inodes = || -> Result<u64> {
+        let output = cluster.lab.exec("n1", "stat")?.args(["-f", "-c", "%d"]).arg(cluster.lab.data_dir("n1")).output()?;
+        Ok(String::from_utf8(output.stdout)?.trim().parse()?)
+    };
+    let before = free_inodes()?;
+    let await_inodes = || {
+        eventually("the inodes are free again", || {
+            let free = free_inodes()?;
+            ensure!(free + 1000 > before, "{free} of {before}");
+            Ok(())
+        })
+    };
+    for (levels, reason) in [(4, "not enough disk space or inodes"), (5, "more than 200000 files")] {
+        shop.server.commit_empty_files(levels)?;
+        shop.announce()?;
+        shop.await_condition("commit-refused", reason)?;
+        await_inodes()?;
+    }
+    let fitting = shop.server.commit_empty_files(3)?;
+    shop.announce()?;
+    shop.await_commit(&fitting)?;
+    await_inodes()?;
+    cluster.down()
+}

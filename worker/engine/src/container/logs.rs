@@ -32,6 +32,7 @@ impl ContainerLog {
             .since(time(options.since_ns))
             .until(time(options.until_ns))
             .tail(options.tail.and_then(|n| usize::try_from(n).ok()))
+            .account(&options.account)
             .follow(options.follow);
         Self { reader, stdout: options.stdout, stderr: options.stderr, error: None }
     }
@@ -72,6 +73,13 @@ impl ContainerLog {
             if let Some(line) = self.reader.next().await?.map(|read| self.wanted(read)).transpose() {
                 return Some(line);
             }
+            while let Some(read) = self.reader.next_buffered() {
+                if let Some(line) = self.wanted(read) {
+                    return Some(Ok(line));
+                }
+            }
+            // The whole log may be of the other stream, and the client may leave meanwhile.
+            tokio::task::yield_now().await;
         }
     }
 

@@ -3,32 +3,35 @@
 //! Reads the shim's log files and never talks to the shim, so a slow reader doesn't affect the container. A reader that
 //! is slower than the log rotation gets a notice, and continues with the oldest line that is left.
 
+mod automaton;
 mod cursor;
 mod pattern;
 mod records;
+mod seek;
+mod step;
 
 use std::collections::VecDeque;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use rustix::fs::inotify;
 use serde::Deserialize;
+use skep_budget::Overrun;
 use tokio::io::unix::AsyncFd;
-use tokio::sync::Semaphore;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 
 use crate::log_files::LogFiles;
 use crate::state::{Dirs, EXIT};
-use cursor::{Cursor, Selection};
+use cursor::Selection;
 pub use pattern::{Error as PatternError, LinePattern};
+use step::{Position, Step};
 
-/// A thread reads this many pieces, unless it finds a line earlier: 4 MiB.
-const PIECES_IN_THREAD: usize = 64;
+/// Why a search ends whose step has exceeded its budget.
+const TOO_SLOW: &str = "the search was stopped because its pattern needs too much CPU time; use fewer repetitions";
 /// How often the files are read without an inotify event, in case an event was missed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The polling interval if inotify is unavailable because the limit of watches is reached.
@@ -73,26 +76,39 @@ pub struct LogReader {
     dirs: Dirs,
     files: LogFiles,
     selection: Selection,
-    cursor: Option<Cursor>,
-    /// Has the cursor while a thread reads. It outlives a call of `next` that is dropped.
-    thread: JoinSet<io::Result<Option<ThreadResult>>>,
+    account: String,
+    /// `None`: the log is not open, or `thread` has the position.
+    position: Option<Position>,
+    /// The step that is under way. It outlives a call of `next` that is dropped, and ends with the reader.
+    thread: JoinSet<io::Result<Step>>,
     queue: VecDeque<LogLine>,
     watch: Option<AsyncFd<OwnedFd>>,
+    /// The search has exceeded its budget, and only waits for the end of the container.
+    is_stopped: bool,
     done: bool,
-}
-
-/// What a thread has read.
-struct ThreadResult {
-    cursor: Cursor,
-    lines: Vec<LogLine>,
-    has_more: bool,
 }
 
 impl LogReader {
     pub(crate) fn new(dirs: Dirs) -> Self {
         let (files, selection) = (LogFiles { current: dirs.logs(), kept: None }, Selection::default());
-        let (thread, queue) = (JoinSet::new(), VecDeque::new());
-        LogReader { dirs, files, selection, cursor: None, thread, queue, watch: None, done: false }
+        LogReader {
+            dirs,
+            files,
+            selection,
+            account: String::new(),
+            position: None,
+            thread: JoinSet::new(),
+            queue: VecDeque::new(),
+            watch: None,
+            is_stopped: false,
+            done: false,
+        }
+    }
+
+    /// Names the client. Its searches share one thread: see [`skep_budget::Account::search_step`].
+    pub fn account(mut self, name: &str) -> Self {
+        name.clone_into(&mut self.account);
+        self
     }
 
     /// Also reads the older files in this directory: [`crate::KeptLogs::of_task`].
@@ -156,12 +172,24 @@ impl LogReader {
                 Ok(true) => continue,
                 Ok(false) if !self.selection.follow || ended => self.done = true,
                 Ok(false) => self.pause().await,
+                Err(error) if is_over_budget(&error) => return Some(self.stop_search()),
                 Err(error) => {
                     self.done = true;
                     return Some(Err(error));
                 }
             }
         }
+    }
+
+    /// A followed log gets a notice and stays open. After an error or an end, managers would start the search again.
+    fn stop_search(&mut self) -> io::Result<LogLine> {
+        self.is_stopped = true;
+        if !self.selection.follow {
+            self.done = true;
+            return Err(io::Error::other(TOO_SLOW));
+        }
+        let bytes = format!("[skep: {TOO_SLOW}]").into_bytes();
+        Ok(LogLine { stream: Stream::Stderr, time: Timestamp::now(), bytes, partial: false })
     }
 
     /// The next line if it was read already. Cheaper than [`LogReader::next`].
@@ -176,19 +204,22 @@ impl LogReader {
 
     /// Reads the next piece. Returns whether there was any.
     async fn refill(&mut self) -> io::Result<bool> {
-        if self.selection.follow && self.watch.is_none() && self.cursor.is_none() {
+        if self.is_stopped {
+            return Ok(false);
+        }
+        if self.selection.follow && self.watch.is_none() && self.position.is_none() {
             self.watch = watch(&self.dirs).ok();
         }
         let mut lines = Vec::new();
-        let any = match &mut self.cursor {
-            Some(cursor) if cursor.is_quick() => cursor.read(&mut lines)?,
+        let any = match &mut self.position {
+            Some(Position::Reading(cursor)) if cursor.is_quick() => cursor.read(&mut lines)?,
             _ => {
-                let Some(step) = self.read_in_thread().await? else { return Ok(false) };
-                (self.cursor, lines) = (Some(step.cursor), step.lines);
+                let step = self.read_in_thread().await?;
+                (self.position, lines) = (step.position, step.lines);
                 step.has_more
             }
         };
-        self.done = self.cursor.as_ref().is_some_and(Cursor::is_past_until);
+        self.done = matches!(&self.position, Some(Position::Reading(cursor)) if cursor.is_past_until());
         self.queue.extend(lines);
         if any && self.queue.is_empty() {
             // `since` may skip gigabytes.
@@ -197,46 +228,14 @@ impl LogReader {
         Ok(any)
     }
 
-    /// Opens the log, or goes on with a search or a compressed file. `None`: there is no log yet.
-    async fn read_in_thread(&mut self) -> io::Result<Option<ThreadResult>> {
-        // Clients must not take all threads for blocking work, which Raft needs, too.
-        static THREADS: Semaphore = Semaphore::const_new(16);
-        // The search for a tail keeps its thread until it ends, so it must not take those of other readers.
-        static TAIL_SEARCHES: Semaphore = Semaphore::const_new(4);
+    /// Opens the log, or goes on with a tail, a search or a compressed file.
+    async fn read_in_thread(&mut self) -> io::Result<Step> {
         if self.thread.is_empty() {
-            let (cursor, files, selection) = (self.cursor.take(), self.files.clone(), self.selection.clone());
-            let is_slow = cursor.is_some() || selection.tail.is_some();
-            let is_search = cursor.is_none() && (selection.pattern.is_some() || selection.until.is_some());
-            let threads = if is_search { &TAIL_SEARCHES } else { &THREADS };
-            let step = move || {
-                let mut lines = Vec::new();
-                let Some(mut cursor) = cursor else {
-                    return Ok(Cursor::open(&files, &selection)?.map(|cursor| ThreadResult {
-                        cursor,
-                        lines,
-                        has_more: true,
-                    }));
-                };
-                let mut has_more = true;
-                for _ in 0..PIECES_IN_THREAD {
-                    has_more = cursor.read(&mut lines)?;
-                    if !has_more || !lines.is_empty() {
-                        break;
-                    }
-                }
-                Ok(Some(ThreadResult { cursor, lines, has_more }))
-            };
+            let (files, selection) = (self.files.clone(), self.selection.clone());
             // In a task, because a reader that nobody polls must not keep a turn.
-            self.thread.spawn(async move {
-                let turn = if is_slow { threads.acquire().await.ok() } else { None };
-                spawn_blocking(move || {
-                    let _turn = turn;
-                    step()
-                })
-                .await?
-            });
+            self.thread.spawn(step::take(self.position.take(), files, selection, self.account.clone()));
         }
-        self.thread.join_next().await.unwrap_or(Ok(Ok(None)))?
+        self.thread.join_next().await.unwrap_or(Ok(Ok(Step::default())))?
     }
 
     /// Waits for an inotify event or a timeout.
@@ -253,10 +252,8 @@ impl LogReader {
     }
 }
 
-impl Drop for LogReader {
-    fn drop(&mut self) {
-        self.selection.is_cancelled.store(true, Ordering::Relaxed);
-    }
+fn is_over_budget(error: &io::Error) -> bool {
+    matches!(error.get_ref().and_then(|cause| cause.downcast_ref::<Overrun>()), Some(Overrun::Time(_)))
 }
 
 /// Watches the log files and the exit status.

@@ -1,8 +1,9 @@
 //! Tests of the log reader with logs that the shim's writer creates.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-use super::cursor::GAP_NOTICE;
+use super::cursor::{Cursor, GAP_NOTICE};
 use super::records::parse;
+use super::seek::Seek;
 use super::*;
 use crate::output::LogOptions;
 use crate::shim::logs::{Lines, LogWriter};
@@ -66,9 +67,13 @@ async fn reading_without_follow_ends_at_the_current_end() {
         for n in 0..200 {
             fixture.print(&format!("{n}\n"));
         }
-        let open =
-            |tail, follow| Cursor::open(&fixture.reader().files, &Selection { tail, follow, ..Default::default() });
-        let (cursors, following) = ([open(None, false), open(Some(3), false)], open(Some(3), true).unwrap().unwrap());
+        let open = |tail, follow| {
+            let selection = Selection { tail, follow, ..Default::default() };
+            let mut seek = Seek::new(fixture.reader().files, selection).unwrap().unwrap();
+            while seek.advance().unwrap() {}
+            seek.finish().unwrap().unwrap()
+        };
+        let (cursors, following) = ([open(None, false), open(Some(3), false)], open(Some(3), true));
         for n in 200..2000 {
             fixture.print(&format!("{n}\n"));
         }
@@ -77,7 +82,7 @@ async fn reading_without_follow_ends_at_the_current_end() {
             while cursor.read(&mut out).unwrap() {}
             out.into_iter().map(|line| String::from_utf8(line.bytes).unwrap()).collect::<Vec<_>>()
         };
-        let [whole, tail] = cursors.map(|cursor| read(cursor.unwrap().unwrap()));
+        let [whole, tail] = cursors.map(read);
         assert_eq!((whole.len(), whole.last().map(String::as_str)), (200, Some("199")), "{max_size}");
         assert_eq!(tail, ["197", "198", "199"], "{max_size}");
         assert_eq!(read(following).len(), 1803, "{max_size}");
@@ -171,4 +176,44 @@ fn a_record_like_the_one_before_is_parsed_like_any_other() {
     parse(records.concat().as_bytes(), LineGrouping::ByWrite, &mut writes);
     let bytes = "a\nb,\"stream\":\"stderr\"é\nplain é\nbackslash\\n".into();
     assert_eq!(writes, [LogLine { bytes, partial: true, ..alone[0] }, alone[5].clone()]);
+}
+
+/// Needs several seconds for each piece of [`long_lines`].
+const EXPENSIVE: &str = "[ab]*a[ab]{200}(?:[ab]?){3000}[^ab]";
+
+/// A log with long lines of `a` and `b` in no order, and the line `last`.
+fn long_lines() -> Fixture {
+    let mut fixture = Fixture::new(1 << 20, 2);
+    let letter = |number: u64| if number.wrapping_pow(7).count_ones() & 1 == 0 { 'a' } else { 'b' };
+    fixture.print(&(0..256 << 10).map(letter).collect::<String>());
+    fixture.print("\nlast\n");
+    fixture
+}
+
+#[tokio::test]
+async fn expensive_searches_delay_no_other_client_and_end_with_their_reader() {
+    let fixture = long_lines();
+    let search = |account: &str, text: &str| fixture.reader().account(account).pattern(LinePattern::new(text).ok());
+    let expensive = LinePattern::new(EXPENSIVE).unwrap();
+    let mut searches = JoinSet::new();
+    for tail in [None, Some(1)].repeat(20) {
+        let mut reader = fixture.reader().account("token").pattern(Some(expensive.clone())).tail(tail);
+        searches.spawn(async move { reader.next().await });
+    }
+    assert_eq!(drain(fixture.reader().tail(Some(1))).await, ["last"]);
+    assert_eq!(drain(search("other", r"^l\w+t$")).await, ["last"]);
+    assert!(std::iter::from_fn(|| searches.try_join_next()).count() < 20, "they came first");
+    searches.shutdown().await;
+    // Together, they would have taken 80 s.
+    let next = tokio::time::timeout(Duration::from_secs(20), drain(search("token", "last")));
+    assert_eq!(next.await.unwrap(), ["last"]);
+}
+
+#[tokio::test]
+async fn a_search_that_exceeds_its_budget_says_so() {
+    let mut fixture = long_lines();
+    fixture.end();
+    let search = || fixture.reader().account("slow").pattern(LinePattern::new(EXPENSIVE).ok());
+    assert_eq!(search().next().await.unwrap().unwrap_err().to_string(), TOO_SLOW);
+    assert_eq!(drain(search().follow(true)).await, [format!("[skep: {TOO_SLOW}]")]);
 }

@@ -1,12 +1,9 @@
-//! Unpacks and reads the files of a commit. They can refer to nothing else in the Git sync container.
+//! Reads the files of a commit. They can refer to nothing else in the Git sync container.
 
-use std::fs;
-use std::io::{self, Seek as _, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use futures::TryStreamExt as _;
-use skep_client::ByteStream;
 use skep_common::Hinted;
 use skep_compose::{Converted, PathInfo, PathKind, Problem, Project, ProjectFiles, Sources};
 use skep_model::source::FollowSettings;
@@ -15,20 +12,6 @@ use crate::flags::input;
 
 /// The container has no files but the binary, and belongs to this process alone.
 pub(super) const DIRECTORY: &str = "/tmp/repository";
-
-/// Replaces the files of the commit before.
-pub(super) async fn unpack(mut pieces: ByteStream) -> Result<()> {
-    if Path::new(DIRECTORY).exists() {
-        fs::remove_dir_all(DIRECTORY)?;
-    }
-    fs::create_dir_all(DIRECTORY)?;
-    let mut archive = tempfile::tempfile().context("the files can't be stored")?;
-    while let Some(piece) = pieces.try_next().await? {
-        archive.write_all(&piece).context("the files can't be stored")?;
-    }
-    archive.rewind()?;
-    tar::Archive::new(archive).unpack(DIRECTORY).context("the files can't be unpacked")
-}
 
 /// The stack that the files describe. `variables`: further lines of `.env`.
 pub(super) fn read(stack: &str, settings: &FollowSettings, variables: &str) -> Result<Converted> {

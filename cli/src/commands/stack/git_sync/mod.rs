@@ -1,6 +1,7 @@
 //! `skep stack follower`: the process of a stack's Git sync service. It requests polls, and deploys the commits that
 //! the managers say are due. It has no credentials, and keeps nothing between two polls.
 
+mod checkout;
 mod commit;
 mod webhook;
 
@@ -16,6 +17,7 @@ use skep_model::stack::{DeployDecision, DeployOptions, DeployRequest};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use self::checkout::Checkout;
 use super::deploy;
 use super::plan::{self, Detail};
 use crate::ui::output::{self, error_text, line, note};
@@ -38,6 +40,7 @@ struct InvalidFiles;
 
 /// Returns when the node has another binary, with which the task then starts again.
 pub(super) async fn run(client: &Client, stack: &str) -> Result<()> {
+    checkout::remove().context("the files of the previous commit can't be removed")?;
     let pushed = Arc::new(Notify::new());
     let polls = async {
         while !std::env::current_exe().is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)")) {
@@ -48,7 +51,17 @@ pub(super) async fn run(client: &Client, stack: &str) -> Result<()> {
     tokio::select! {
         () = polls => line("Skep was upgraded, so Git sync restarts"),
         served = webhook::serve(Arc::clone(&pushed)) => served.context("the webhook server failed"),
+        // The node keeps the container of an ended task, so the files of an attempt must be removed first.
+        stopped = stop_signal() => Ok(stopped?),
     }
+}
+
+async fn stop_signal() -> std::io::Result<()> {
+    #[cfg(unix)]
+    tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?.recv().await;
+    #[cfg(not(unix))]
+    tokio::signal::ctrl_c().await?;
+    Ok(())
 }
 
 fn show(error: &anyhow::Error) {
@@ -72,7 +85,7 @@ async fn poll(client: &Client, stack: &str) -> Result<Duration> {
 async fn deploy(client: &Client, stack: &str, attempt: u64, order: GitSyncOrder) -> Result<()> {
     let GitSyncOrder { commit, variables, settings, .. } = order;
     line(format!("Reading commit {commit}"))?;
-    commit::unpack(client.stacks().source_files(stack, attempt).await?).await?;
+    let _files = Checkout::unpack(client.stacks().source_files(stack, attempt).await?).await?;
     let converted = commit::read(stack, &settings, &variables).context(InvalidFiles)?;
     // A tag that has moved in its registry is no change of this commit.
     let document = deploy::build(client, stack, converted, true).await;
@@ -105,4 +118,16 @@ fn build_failure(error: &str) -> String {
 async fn is_valid_with_prune(client: &Client, stack: &str, request: &DeployRequest) -> bool {
     let options = DeployOptions { dry_run: true, ..DeployOptions::default() };
     client.stacks().deploy(stack, &DeployRequest { prune: true, options, ..request.clone() }).await.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_build_names_its_command() {
+        let step = "The command '/bin/sh -c npm ci' returned a non-zero code: 1";
+        assert_eq!(build_failure(step), "build failed: `npm ci` exited with code 1");
+        assert_eq!(build_failure("No such image: x"), "build failed: No such image: x");
+    }
 }

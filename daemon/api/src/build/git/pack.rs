@@ -23,7 +23,7 @@ use super::errors::{cancelled, failed, invalid, too_large};
 pub(super) const HASH: gix::hash::Kind = gix::hash::Kind::Sha1;
 /// Maximum memory for a delta: its instructions, and twice the size of the file.
 pub(super) const MAX_DELTA_MEMORY: usize = 128 << 20;
-/// Maximum number of objects. The index needs about 50 bytes for each. Linux has 100,000.
+/// Maximum number of objects. The index needs about 60 bytes for each. Linux has 100,000.
 const MAX_OBJECTS: u32 = 1_000_000;
 /// Size of the pieces in which objects are read.
 const PIECE: usize = 64 << 10;
@@ -39,8 +39,15 @@ pub(super) struct Pack {
     entries: data::File,
     /// The same file. Large objects are read from it, so that they do not stay in the mapping of `entries`.
     file: File,
-    offsets: BTreeMap<ObjectId, data::Offset>,
+    index: BTreeMap<ObjectId, Indexed>,
     stop: CancellationToken,
+}
+
+#[derive(Clone, Copy)]
+struct Indexed {
+    offset: data::Offset,
+    /// The bytes of the content.
+    size: u64,
 }
 
 impl Pack {
@@ -50,7 +57,7 @@ impl Pack {
         if entries.num_objects() > MAX_OBJECTS {
             return Err(too_large(&format!("it has more than {MAX_OBJECTS} files and directories")));
         }
-        let mut pack = Self { entries, file: File::open(path)?, offsets: BTreeMap::new(), stop };
+        let mut pack = Self { entries, file: File::open(path)?, index: BTreeMap::new(), stop };
         let (mut offset, mut deltas) = (data::header::SIZE as u64, Vec::new());
         for _ in 0..pack.entries.num_objects() {
             let entry = pack.entries.entry(offset).map_err(failed)?;
@@ -61,7 +68,8 @@ impl Pack {
                     hasher.update(piece);
                     Ok(())
                 })?;
-                pack.offsets.insert(hasher.try_finalize().map_err(failed)?, offset);
+                let indexed = Indexed { offset, size: entry.decompressed_size };
+                pack.index.insert(hasher.try_finalize().map_err(failed)?, indexed);
                 compressed
             } else {
                 deltas.push(offset);
@@ -74,10 +82,11 @@ impl Pack {
             let before = deltas.len();
             for offset in std::mem::take(&mut deltas) {
                 let entry = pack.entries.entry(offset).map_err(failed)?;
-                match pack
-                    .with_delta(entry, |kind, bytes| gix::objs::compute_hash(HASH, kind, bytes).map_err(failed))?
-                {
-                    Some(id) => drop(pack.offsets.entry(id).or_insert(offset)),
+                let identify = |kind, bytes: &[u8]| {
+                    Ok((gix::objs::compute_hash(HASH, kind, bytes).map_err(failed)?, bytes.len() as u64))
+                };
+                match pack.with_delta(entry, identify)? {
+                    Some((id, size)) => drop(pack.index.entry(id).or_insert(Indexed { offset, size })),
                     None => deltas.push(offset),
                 }
             }
@@ -88,10 +97,16 @@ impl Pack {
         Ok(pack)
     }
 
+    /// The bytes of a file, without reading it.
+    pub(super) fn size(&self, id: &gix::oid) -> io::Result<u64> {
+        let indexed = self.index.get(id).ok_or_else(|| invalid(format!("the server did not send the blob {id}")))?;
+        Ok(indexed.size)
+    }
+
     /// Passes the content of an object to `consume`.
     pub(super) fn stream(&self, id: &gix::oid, kind: Kind, consume: Consumer<'_>) -> io::Result<()> {
         let missing = || invalid(format!("the server did not send the {kind} {id}"));
-        let entry = self.entries.entry(*self.offsets.get(id).ok_or_else(missing)?).map_err(failed)?;
+        let entry = self.entries.entry(self.index.get(id).ok_or_else(missing)?.offset).map_err(failed)?;
         match entry.header.as_kind() {
             Some(found) if found == kind => self.inflate(&entry, consume).map(drop),
             Some(_) => Err(missing()),
@@ -145,9 +160,9 @@ impl Pack {
         }
         let lacks_base = Cell::new(false);
         let find_base = |id: &gix::oid, _: &mut Vec<u8>| {
-            let offset = self.offsets.get(id);
+            let offset = self.index.get(id).map(|base| base.offset);
             lacks_base.set(offset.is_none());
-            offset.map(|offset| self.entries.entry(*offset).map(ResolvedBase::InPack)).transpose()
+            offset.map(|offset| self.entries.entry(offset).map(ResolvedBase::InPack)).transpose()
         };
         let (mut bytes, mut inflate) = (Vec::new(), gix::zlib::Inflate::default());
         match self.entries.decode_entry(entry, &mut bytes, &mut inflate, &find_base, &mut cache::Never) {

@@ -80,6 +80,16 @@ async fn fetch_with(url: &str, token: Option<&str>) -> Result<tempfile::TempDir,
     done.map(|_| to).map_err(|error| error.to_string())
 }
 
+/// Unpacks the archive of a repository, and checks that making it has left no file.
+async fn unpack_archive(url: &str, max_size: Size) -> Result<tempfile::TempDir, String> {
+    let (to, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let access = GitAccess { max_size, ..GitAccess::of_build(None) };
+    let made = archive(&Repository::parse(url).unwrap(), access, scratch.path()).await;
+    assert_eq!(fs::read_dir(scratch.path()).unwrap().count(), 0);
+    tar::Archive::new(made.map_err(|error| error.to_string())?.1).unpack(to.path()).unwrap();
+    Ok(to)
+}
+
 /// Answers a request with Git's own server. Below `/old`, it does not have version 2 of the protocol.
 fn answer(root: &Path, request: &Request, mut stream: &TcpStream) -> io::Result<()> {
     let (target, protocol) = request
@@ -194,6 +204,18 @@ async fn a_build_gets_the_files_of_a_commit() {
         let files = fetch_from(path).await.unwrap();
         assert_eq!(fs::read_to_string(files.path().join(file)).unwrap(), "second", "{path}");
     }
+
+    let url = format!("http://{address}/outermost.git");
+    let files = unpack_archive(&url, MAX_BUILD_SIZE).await.unwrap();
+    let app = files.path().join("libs/inner/libs/inner");
+    for (file, content) in [("longer", format!("{text}end")), ("text", text), ("empty", String::new())] {
+        assert_eq!(fs::read_to_string(app.join(file)).unwrap(), content, "{file}");
+    }
+    assert_eq!(fs::read_link(app.join("sub/link")).unwrap(), Path::new("../../outside"));
+    assert_eq!(fs::metadata(app.join("sub/deep/run")).unwrap().permissions().mode() & 0o777, 0o755);
+    // The three repositories have 3, 3 and 8 entries.
+    let error = unpack_archive(&url, Size { entries: 10, ..MAX_BUILD_SIZE }).await.err().unwrap();
+    assert!(error.contains("more than 10 files"), "{error}");
 }
 
 /// The first server redirects to the second one, which redirects to itself. The third one has a submodule.

@@ -10,11 +10,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use skep_budget::{Budget, on_own_thread};
 use skep_image::{Limits, Owners, PackEntry};
 use skep_proto::v1::LocalContainer;
 use skep_runtime::State;
 use skep_tree::root::{self, Kind, Root, Stat};
-use tokio::task::spawn_blocking;
 
 use crate::container::Containers;
 use crate::container::files::mounted::{Mounted, Mounts};
@@ -23,6 +23,9 @@ use crate::events::Action;
 
 /// Maximum depth of directories.
 const MAX_DEPTH: usize = 256;
+/// The CPU time and the memory for the changes of a container: about 400,000 files.
+const CHANGES_TIME: Duration = Duration::from_secs(60);
+const CHANGES_BYTES: usize = 64 << 20;
 /// Files that the runtime mounts in every container.
 const MOUNTED: [&str; 3] = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"];
 
@@ -122,7 +125,7 @@ impl Containers {
                     }
                     let failed = |error| Error::failed("the volume can't be opened", &error);
                     let (root, inside) = around.open(&cleaned).map_err(failed)?;
-                    return spawn_blocking(move || work(&View { root, path: inside, cleaned, mounts: Some(mounts) }))
+                    return on_own_thread(move || work(&View { root, path: inside, cleaned, mounts: Some(mounts) }))
                         .await?;
                 }
                 ended = Some(mounts);
@@ -143,7 +146,7 @@ impl Containers {
         let (path, cleaned) = (PathBuf::from(path), PathBuf::from(root::clean(path)));
         let view = |root| View { root: Root::new(root), path, cleaned, mounts: ended };
         let done = match root.map(view) {
-            Ok(view) => spawn_blocking(move || work(&view)).await.map_err(Error::from).flatten(),
+            Ok(view) => on_own_thread(move || work(&view)).await.map_err(Error::from).flatten(),
             Err(error) => Err(error),
         };
         if created {
@@ -238,7 +241,7 @@ impl Containers {
         let root = self.0.runtime.root(&container.id, false).await;
         let root = root.map_err(|error| Error::failed("the container's files can't be opened", &error))?;
         let first = self.0.runtime.first_ids(&container.id).await.unwrap_or_default();
-        let packed = spawn_blocking(move || skep_image::pack_files(&root, first, out)).await?;
+        let packed = on_own_thread(move || skep_image::pack_files(&root, first, out)).await?;
         packed.map_err(|error| Error::failed("the container can't be exported", &error))
     }
 
@@ -254,7 +257,8 @@ impl Containers {
             // The container has never run.
             return Ok(BTreeMap::new());
         };
-        spawn_blocking(move || changes(&upper, &record.spec.filesystem.layers))
+        Budget::new(CHANGES_TIME, CHANGES_BYTES)
+            .run_blocking(move || changes(&upper, &record.spec.filesystem.layers))
             .await?
             .map_err(|error| Error::failed("the container's changes can't be read", &error))
     }
@@ -364,6 +368,7 @@ fn changes(upper: &Path, layers: &[PathBuf]) -> io::Result<BTreeMap<PathBuf, Fil
     }
     // The parent directories of changed files count as modified.
     for path in found.keys().cloned().collect::<Vec<_>>() {
+        skep_budget::check()?;
         for directory in path.ancestors().skip(1).filter(|directory| directory.parent().is_some()) {
             found.entry(directory.to_owned()).or_insert(FileChange::Modified);
         }
@@ -382,6 +387,7 @@ fn compare(
         return Err(io::Error::other(format!("{} is more than {MAX_DEPTH} directories deep", path.display())));
     }
     for name in root::names(directory)? {
+        skep_budget::check()?;
         let Some(stat) = root::lookup(directory.as_fd(), &name)? else { continue };
         let path = path.join(&name);
         if root::is_whiteout(&stat) {

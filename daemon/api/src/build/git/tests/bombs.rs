@@ -90,6 +90,18 @@ fn many_directories() -> (ObjectId, Vec<u8>) {
     pack.commit("40000", tree)
 }
 
+/// `levels` levels of directories with 16 entries each. The lowest ones all have the same content and `mode`.
+fn repeated(levels: usize, mode: &str, content: &[u8]) -> (ObjectId, Vec<u8>) {
+    let mut pack = PackWriter::default();
+    let (mut id, mut mode) = (pack.object(Header::Blob, content), mode);
+    for _ in 0..levels {
+        let entry = |number: u8| [format!("{mode} {number:02}\0").as_bytes(), id.as_bytes()].concat();
+        id = pack.object(Header::Tree, &(0..16).flat_map(entry).collect::<Vec<_>>());
+        mode = "40000";
+    }
+    pack.commit("40000", id)
+}
+
 fn packet(data: &[u8]) -> Vec<u8> {
     [format!("{:04x}", data.len() + 4).as_bytes(), data].concat()
 }
@@ -174,6 +186,32 @@ fn a_server_can_not_make_the_daemon_use_much_memory() {
         let (bytes, result) = measure(&url);
         println!("{what}: {} MiB", bytes / MIB);
         assert!(result.contains(expected) && bytes < limit, "{what}: {} MiB, {result}", bytes / MIB);
+    }
+}
+
+#[tokio::test]
+async fn a_commit_that_is_too_large_is_refused_before_a_file_is_written() {
+    let mut twice = PackWriter::default();
+    let blob = twice.object(Header::Blob, b"/");
+    let list = twice.object(Header::Tree, &[b"120000 a\0", blob.as_bytes(), b"100644 a\0", blob.as_bytes()].concat());
+    let mut deep = PackWriter::default();
+    let mut directory = deep.object(Header::Tree, b"");
+    for _ in 0..300 {
+        directory = deep.object(Header::Tree, &[b"40000 d\0", directory.as_bytes()].concat());
+    }
+    for (pack, expected) in [
+        (repeated(4, "100644", b""), "more than 60000 files"),
+        (repeated(4, "120000", b"target"), "more than 60000 files"),
+        (repeated(3, "100644", &vec![0; MIB]), "more than 1024 MiB"),
+        (deep.commit("40000", directory), "directories deep"),
+        (twice.commit("40000", list), "file/a twice"),
+    ] {
+        let (to, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let access = GitAccess { max_size: Size { entries: 60_000, bytes: 1 << 30 }, ..GitAccess::of_build(None) };
+        let repository = Repository::parse(&serve_pack(pack)).unwrap();
+        let error = checkout(&repository, access, scratch.path(), to.path()).await.unwrap_err().to_string();
+        assert!(error.contains(expected), "{expected}: {error}");
+        assert_eq!([to, scratch].map(|left| fs::read_dir(left.path()).unwrap().count()), [0, 0], "{expected}");
     }
 }
 
