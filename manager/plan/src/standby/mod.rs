@@ -10,9 +10,10 @@
 //! 2. The planner chooses a standby on which their services can run (`manager/plan/src/standby/group.rs`).
 //! 3. Each second, the standby asks for a snapshot (`worker/src/standby/copy.rs`). The primary sends what the kernel
 //!    names as changed (`worker/transfer/src/snapshot/`). After a complete pass, the standby takes a snapshot, too.
-//! 4. For an automatic failover, the planner begins an *epoch* (`manager/domain/src/volumes/pair.rs`). The primary limits
-//!    the life of its containers (`worker/runtime/src/shim/fence.rs`), and then asks the standby for a lease. Once the
-//!    standby has reported such a request, the primary is *fenced*. If the primary gets no answers, the epoch ends.
+//! 4. For an automatic failover, the planner begins an *epoch* (`manager/domain/src/volumes/pair.rs`). The primary
+//!    limits the life of its containers (`worker/runtime/src/shim/fence.rs`), and then asks the standby for a lease.
+//!    Once the standby has reported such a request, the primary is *fenced*. If the primary gets no answers, the epoch
+//!    ends.
 //! 5. A failover is a move that adopts the standby's copy. The standby grants no further lease, and completes its pass
 //!    when the last one has ended (`worker/lifecycle/src/standby.rs`). The return of the primary cancels the move.
 //! 6. The former primary learns from its data version that its copy is superseded, and gives it another name.
