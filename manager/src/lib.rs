@@ -37,20 +37,25 @@ pub mod control;
 pub mod dialer;
 pub mod dispatch;
 mod force_new_cluster;
-mod images;
 mod leader;
+mod leader_channel;
+pub mod liveness;
 pub mod logs;
-pub mod nodes;
+mod node_quota;
+mod nodes;
 mod notifications;
 pub mod outdated;
 pub mod peer;
 pub mod peers;
 mod raft_auth;
+mod reason;
+mod reported_facts;
 pub mod side_runtime;
 pub mod store;
 pub mod successor;
 #[cfg(test)]
 mod testing;
+mod webhook;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -59,7 +64,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use skep_proto::formats;
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::control_server::ControlServer;
 use skep_proto::v1::dispatcher_server::DispatcherServer;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::peers_server::PeersServer;
@@ -75,9 +79,9 @@ pub use skep_raft as raft;
 
 use control::{Control, MAX_MESSAGE_BYTES};
 use dialer::Dialer;
-use dispatch::{Dispatcher, DispatcherService, heartbeat, relay};
-use leader::channel::LeaderChannel;
-use nodes::liveness::Liveness;
+use dispatch::{Dispatcher, DispatcherService, heartbeat, images, relay};
+use leader_channel::LeaderChannel;
+use liveness::Liveness;
 use nodes::reports::ReportHandler;
 use peer::{CallerCheck, Callers};
 use peers::PeersService;
@@ -262,7 +266,13 @@ impl Manager {
             stop.clone(),
         ));
         tasks.spawn(relay::run(items, Arc::clone(&raft), control.leader.clone(), Arc::clone(&reports), stop.clone()));
-        tasks.spawn(clocks::comparison::run(control.clone(), stop.clone()));
+        let comparison = clocks::comparison::Comparison {
+            raft: Arc::clone(&raft),
+            store: Arc::clone(&store),
+            dialer: Arc::clone(&control.dialer),
+            clocks: control.clocks.clone(),
+        };
+        tasks.spawn(clocks::comparison::run(comparison, stop.clone()));
         tasks.spawn(leader::run(control.clone(), stop.clone()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(notifications::outage::run(control.clone())));
         let facts = control.reported_facts.clone();
@@ -522,7 +532,7 @@ impl Manager {
             dispatcher: Arc::clone(&self.dispatcher),
             images: Arc::clone(&self.images),
         };
-        let control = ControlServer::new(self.control().clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let control = control::ControlService(Arc::clone(&self.control));
         let dispatcher = DispatcherService {
             dispatcher: Arc::clone(&self.dispatcher),
             images: Arc::clone(&self.images),

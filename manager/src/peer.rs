@@ -10,7 +10,7 @@ use skep_proto::v1::Role;
 use tonic::service::Interceptor;
 use tonic::{Extensions, Request, Status};
 
-use crate::ca::reason::Reason;
+use crate::reason::Reason;
 use crate::store::Store;
 
 /// The holder of a verified node certificate.

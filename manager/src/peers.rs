@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use skep_plan::cluster::wire_version;
-use skep_plan::validate;
 use skep_proto::id::NodeId;
 use skep_proto::v1::{
     Action, Empty, JoinRaftRequest, LeaveRaftRequest, LocateImageRequest, LocateImageResponse, LogBatch, ManagerInfo,
@@ -14,10 +13,11 @@ use skep_proto::v1::{
     RelayResponse, ReportImageRequest, ReportImageResponse, TaskLogsRequest, WantImageRequest, peers_server,
 };
 use tonic::{Request, Response, Status};
+use skep_admission::validate;
 
 use crate::control::{Control, invalid, now, raft_error, store_error};
 use crate::dispatch::Dispatcher;
-use crate::images::Images;
+use crate::dispatch::images::Images;
 use crate::nodes::reports::ReportHandler;
 use crate::nodes::silent_nodes;
 use crate::peer::require_manager;

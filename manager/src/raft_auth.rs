@@ -15,13 +15,13 @@ use base64::prelude::BASE64_STANDARD;
 use futures::future::BoxFuture;
 use http::HeaderValue;
 use parking_lot::Mutex;
-use rustls_pki_types::CertificateDer;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use tonic::transport::Channel;
 use tonic::{Extensions, Request, Status};
 
 use crate::ca::proof::RootKey;
 use crate::ca::{RootCa, certificates};
+use crate::dialer::Dialer;
 use crate::peer;
 use crate::raft;
 use crate::store::Store;
@@ -31,7 +31,7 @@ const MAX_CACHED_PROOFS: usize = 64;
 
 /// Opens connections to other managers, and provides the proof that Raft calls contain.
 pub(crate) struct ProvingDialer {
-    pub(crate) dialer: Arc<dyn raft::Dialer>,
+    pub(crate) dialer: Arc<dyn Dialer>,
     pub(crate) store: Arc<Store>,
     pub(crate) node_id: OwnedNodeId,
     pub(crate) raft_id: u64,
@@ -60,10 +60,6 @@ impl raft::Dialer for ProvingDialer {
         *last = Some((root.certificate_pem.clone(), proof.clone()));
         Some(proof)
     }
-
-    fn authorities(&self) -> Vec<CertificateDer<'static>> {
-        self.dialer.authorities()
-    }
 }
 
 /// The proof in a received call.
@@ -83,11 +79,11 @@ pub(crate) fn keep_proof(mut request: Request<()>) -> Request<()> {
 ///
 /// During and after a rotation of the root CA, managers with different states sign with different keys. A manager
 /// accepts each key in its state, including the former one, because the caller's state may be older. It also accepts
-/// the keys of the CAs in its own certificate chain ([`raft::Dialer::authorities`]), because its own state may be older
+/// the keys of the CAs in its own certificate chain ([`Dialer::authorities`]), because its own state may be older
 /// or empty.
 pub(crate) struct MemberAuthorizer {
     store: Arc<Store>,
-    dialer: Arc<dyn raft::Dialer>,
+    dialer: Arc<dyn Dialer>,
     accepted: Mutex<Accepted>,
 }
 
@@ -101,7 +97,7 @@ struct Accepted {
 }
 
 impl MemberAuthorizer {
-    pub(crate) fn new(store: Arc<Store>, dialer: Arc<dyn raft::Dialer>) -> Self {
+    pub(crate) fn new(store: Arc<Store>, dialer: Arc<dyn Dialer>) -> Self {
         Self { store, dialer, accepted: Mutex::default() }
     }
 
@@ -153,8 +149,10 @@ mod tests {
     use std::time::SystemTime;
 
     use prost::Message as _;
-    use skep_proto::v1::{Action, Cluster, Command, ManagerInfo, Node, NodeDescription, Role, RootRotation};
+    use skep_proto::v1::{Action, Cluster, Command, ManagerInfo, Node, Role, RootRotation};
     use tonic::Code;
+
+    use rustls_pki_types::CertificateDer;
 
     use super::*;
     use crate::peer::Peer;
@@ -167,7 +165,9 @@ mod tests {
         fn channel(&self, _: &str) -> io::Result<Channel> {
             Err(io::ErrorKind::NotConnected.into())
         }
+    }
 
+    impl Dialer for Knows {
         fn authorities(&self) -> Vec<CertificateDer<'static>> {
             self.0.iter().flat_map(|pem| certificates(pem).unwrap()).collect()
         }
@@ -204,8 +204,7 @@ mod tests {
         let node = |id: &str, raft_id: u64| {
             let manager = ManagerInfo { raft_id, ..ManagerInfo::default() };
             let manager = (raft_id != 0).then_some(manager);
-            let description = NodeDescription { proves_membership: id != "old", ..NodeDescription::default() };
-            Action::put(Node { id: id.into(), manager, description: Some(description), ..Node::default() })
+            Action::put(Node { id: id.into(), manager, ..Node::default() })
         };
         let command =
             Command { actions: vec![node("a", 1), node("b", 2), node("old", 3), node("w", 0)], ..Command::default() };

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use prost::Message;
-use skep_plan::access::audit;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Command, CommandReply, ObjectKind, Refusal, RefusalReason, action};
 use skep_state::{Change, CommandBatch, State};
 use tokio::sync::{broadcast, watch};
+use skep_admission::access::audit;
 
 use crate::{outdated, raft};
 
@@ -342,5 +342,30 @@ mod tests {
         assert_eq!(parts.into_iter().flatten().collect::<Vec<_>>(), actions);
         assert_eq!(split_by_size(vec![action(&"x".repeat(500))], 100).count(), 1);
         assert_eq!(split_by_size(Vec::new(), 100).count(), 0);
+    }
+
+    #[tokio::test]
+    async fn each_proposer_gets_its_own_result_and_one_that_has_left_changes_nothing() -> Result<(), Error> {
+        use futures::FutureExt as _;
+        use futures::future::try_join_all;
+        use skep_proto::id::NodeId;
+        use skep_proto::v1::Node;
+
+        let (_dir, manager) = crate::testing::start_single_manager(Vec::new()).await;
+        let add = |id: String| {
+            let put = Action::put(Node { id, ..Node::default() });
+            propose(manager.raft(), crate::control::now(), vec![put], Duration::from_secs(120))
+        };
+        let mut events = manager.store().events();
+        assert!(add("left".into()).now_or_never().is_none());
+        // More commands than fit into one group commit.
+        let indexes = try_join_all((0..512).map(|number| add(number.to_string()))).await?;
+        let applied: Vec<_> = std::iter::from_fn(|| events.try_recv().ok()).collect();
+        for (number, index) in indexes.into_iter().enumerate() {
+            let command = applied.iter().find(|command| command.index == index);
+            assert_eq!(command.map(|command| command.changes[0].id.to_string()), Some(number.to_string()));
+        }
+        assert_eq!(manager.store().view().state.node(NodeId::new("left")), None);
+        Ok(())
     }
 }

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use skep_proto::v1::Action;
 use tempfile::TempDir;
 
-use crate::{Manager, raft};
+use crate::Manager;
 
 pub(crate) struct NoPeers;
 
-impl crate::raft::Dialer for NoPeers {
+impl crate::dialer::Dialer for NoPeers {}
+
+impl skep_raft::Dialer for NoPeers {
     fn channel(&self, address: &str) -> std::io::Result<tonic::transport::Channel> {
         Err(std::io::Error::other(format!("this test has no manager at {address}")))
     }
@@ -32,7 +34,7 @@ pub(crate) fn config(dir: &TempDir) -> crate::Config {
 /// Starts the only manager of a cluster. `first` creates the first objects. Returns the manager's directory too.
 pub(crate) async fn start_single_manager(first: Vec<Action>) -> (TempDir, Manager) {
     let dir = tempfile::tempdir().unwrap();
-    let manager = raft::Runtime::scope(1, Manager::start(config(&dir), Arc::new(NoPeers))).await.unwrap();
+    let manager = Manager::start(config(&dir), Arc::new(NoPeers)).await.unwrap();
     manager.bootstrap(first).await.unwrap();
     (dir, manager)
 }

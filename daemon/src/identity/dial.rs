@@ -10,7 +10,7 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use skep_common::{Hinted, error_chain};
 use skep_manager::ca::certificate::{self, MANAGER};
-use skep_manager::clocks::NodeClock;
+use skep_manager::dialer::NodeClock;
 use skep_proto::id::NodeId;
 use skep_proto::v1::GetRootCaRequest;
 use skep_proto::v1::certificate_authority_client::CertificateAuthorityClient;
@@ -156,7 +156,7 @@ impl Dialer {
         let certificate_expiry = certificate::read(stream.get_ref().1.peer_certificates()?.first()?).ok()?.not_after;
         let client = CertificateAuthorityClient::new(channel_over(stream, address).await.ok()?);
         let answer = client.max_decoding_message_size(MAX_ANSWER).get_root_ca(GetRootCaRequest {}).await.ok();
-        let time = answer.map(|answer| std::time::UNIX_EPOCH + *skep_plan::untrusted::clock(answer.into_inner()));
+        let time = answer.map(|answer| std::time::UNIX_EPOCH + *skep_admission::untrusted::clock(answer.into_inner()));
         Some(NodeClock { time, certificate_expiry })
     }
 }
@@ -165,7 +165,9 @@ impl skep_manager::raft::Dialer for Dialer {
     fn channel(&self, address: &str) -> io::Result<Channel> {
         Dialer::channel(self, address, Duration::from_secs(1))
     }
+}
 
+impl skep_manager::dialer::Dialer for Dialer {
     fn authorities(&self) -> Vec<CertificateDer<'static>> {
         self.holder.current().authorities().to_vec()
     }

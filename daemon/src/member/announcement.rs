@@ -48,9 +48,10 @@ impl ManagerAddress for AnnouncementServer {
     ) -> Result<Response<AnnounceLeaderResponse>, Status> {
         let peer = require_manager(&request)?;
         // A certificate is not enough: that of a former manager stays valid for some time.
-        let leader =
-            ca::verified_announcement(self.holder.current().authorities(), &peer.node_id, request.get_ref())
-                .ok_or_else(|| Status::permission_denied("the caller did not prove that it has the swarm's state"))?;
+        let leader = request.into_inner();
+        if !ca::is_signed(self.holder.current().authorities(), &peer.node_id, &leader) {
+            return Err(Status::permission_denied("the caller did not prove that it has the swarm's state"));
+        }
         self.announced.caller.send_replace(peer.node_id);
         self.announced.leader.send_replace(leader);
         let manager_address = self.worker.connected().borrow().clone().unwrap_or_default();

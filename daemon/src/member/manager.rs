@@ -14,7 +14,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::addresses;
 use crate::config::Config;
-use crate::data_dir::disk_version;
 use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::identity::{self, Dialer, Holder, Serving};
 
@@ -91,8 +90,6 @@ pub(super) async fn start_manager(
     // open ports, so the port was only checked.
     let address = listener.local_addr()?;
     let listener = (!matches!(manager_start, ManagerStart::Resume)).then_some(listener);
-    // The refusal of an old log has lowered the version, and the node may have left that swarm since.
-    disk_version::check(&config.data_dir, skep_proto::formats::DISK)?;
     let manager_config = skep_manager::Config {
         dir: config.data_dir.join("raft"),
         node_id: identity.current().subject.node_id.clone(),
@@ -108,9 +105,6 @@ pub(super) async fn start_manager(
         ManagerStart::Restore(backup) => Manager::restore(manager_config, dialer, Backup::clone(backup)).await,
         _ => Manager::start(manager_config, dialer).await,
     };
-    if matches!(started, Err(skep_manager::Error::Raft(skep_manager::raft::Error::OldState(_)))) {
-        disk_version::reset_to_first(&config.data_dir)?;
-    }
     let manager = started?;
     let listener = if let Some(listener) = listener { Ok(listener) } else { listen(address).await };
     if listener.is_err() {

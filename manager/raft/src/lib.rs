@@ -543,8 +543,8 @@ impl Raft {
     /// The gRPC service for the other managers.
     pub fn service(&self, authorizer: Arc<dyn Authorizer>) -> RaftServer<RaftService> {
         RaftServer::new(RaftService { inner: Arc::clone(&self.inner), authorizer })
-            .max_decoding_message_size(config::MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(config::MAX_MESSAGE_BYTES)
+            .max_decoding_message_size(codec::MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(codec::MAX_MESSAGE_BYTES)
     }
 
     /// The reason if this node has stopped by itself, for example a failed disk.

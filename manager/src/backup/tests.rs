@@ -38,11 +38,11 @@ fn damaged_and_newer_backups_are_refused() {
     let mut flipped = whole.clone();
     flipped[header + 30] ^= 1;
     let mut old = backup();
-    let cluster = Cluster { wire_version: 4, ..old.cluster().unwrap() };
+    let cluster = Cluster { wire_version: 5, ..old.cluster().unwrap() };
     old.apply(vec![Action::put(cluster)]).unwrap();
     let old = old.encode().unwrap();
     let table: [(&str, &[u8], &str, Option<&str>); 9] = [
-        ("of an old wire version", &old, "1.2.0", Some("has wire version 4")),
+        ("of an old wire version", &old, "1.2.0", Some("has wire version 5")),
         ("whole", &whole, "1.2.0", None),
         ("of an older version", &whole, "1.10.0-rc1", None),
         ("of a newer version", &whole, "1.1.9", Some("install Skep 1.2.0")),
@@ -64,7 +64,7 @@ async fn a_restored_manager_continues_alone_with_the_state() {
     let decoded = Backup::decode(&backup().encode().unwrap(), "1.2.0").unwrap();
     let restored = decoded.with_sole_manager(node("m", Role::Manager, 0), 1, "127.0.0.1:1").unwrap();
     let (before, dir) = (restored.index, tempfile::tempdir().unwrap());
-    let start = |restored| raft::Runtime::scope(1, Manager::restore(config(&dir), Arc::new(NoPeers), restored));
+    let start = |restored| Manager::restore(config(&dir), Arc::new(NoPeers), restored);
     let manager = start(restored.clone()).await.unwrap();
     let add = vec![Action::put(node("later", Role::Worker, 0))];
     let index = crate::store::propose(manager.raft(), UnixTime::from_ns(1), add, READ_DEADLINE).await.unwrap();
@@ -73,7 +73,7 @@ async fn a_restored_manager_continues_alone_with_the_state() {
     assert!(start(restored).await.is_err(), "a manager with a state can't be restored again");
 
     // After a restart, the state comes from the same snapshot.
-    let manager = raft::Runtime::scope(1, Manager::start(config(&dir), Arc::new(NoPeers))).await.unwrap();
+    let manager = Manager::start(config(&dir), Arc::new(NoPeers)).await.unwrap();
     manager.raft().read_barrier(READ_DEADLINE).await.unwrap();
     let state = manager.store().view().state;
     let managers: Vec<String> = state.managers().map(|node| node.id.clone()).collect();

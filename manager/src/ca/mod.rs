@@ -11,7 +11,6 @@ mod base36;
 pub mod certificate;
 mod issuer;
 pub(crate) mod proof;
-pub(crate) mod reason;
 pub mod root;
 pub(crate) mod rotation;
 mod service;
@@ -28,7 +27,7 @@ use skep_proto::v1::{self, Role};
 
 pub use issuer::Issuer;
 pub(crate) use issuer::certificates;
-pub use reason::Reason;
+pub use crate::reason::Reason;
 pub use root::{BACKDATE, DEFAULT_LIFETIME, RootCa};
 pub use service::{CaService, NewNode, NodeRegistry};
 pub use token::JoinToken;
@@ -48,14 +47,10 @@ pub fn has_state(authorities: &[CertificateDer<'_>], node_id: &NodeId, raft_id: 
     keys.any(|root| root.accepts(node_id, raft_id, proof))
 }
 
-/// The part of an announcement of node `node_id` that was signed with the key of one of these CAs. `None`: no part.
-pub fn verified_announcement(
-    authorities: &[CertificateDer<'_>],
-    node_id: &NodeId,
-    leader: &v1::AnnounceLeaderRequest,
-) -> Option<v1::AnnounceLeaderRequest> {
+/// Whether an announcement of node `node_id` was signed with the key of one of these CAs.
+pub fn is_signed(authorities: &[CertificateDer<'_>], node_id: &NodeId, leader: &v1::AnnounceLeaderRequest) -> bool {
     let mut keys = authorities.iter().filter_map(|certificate| proof::RootKey::of(certificate).ok());
-    keys.find_map(|root| root.verified(node_id, leader))
+    keys.any(|root| root.accepts_announcement(node_id, leader))
 }
 
 /// Creates a join token for a role. The token that it replaces in the cluster object is then invalid.

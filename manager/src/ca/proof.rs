@@ -73,14 +73,9 @@ impl RootKey {
         self.has_signed(&statement(node_id, raft_id), proof)
     }
 
-    /// The part of an announcement that this key vouches for. Managers before wire version 6 send only their proof:
-    /// a node tries their address, but no manager yields to them.
-    pub(crate) fn verified(&self, node_id: &NodeId, leader: &AnnounceLeaderRequest) -> Option<AnnounceLeaderRequest> {
-        if self.has_signed(&announcement(node_id, leader), &leader.signature) {
-            return Some(leader.clone());
-        }
-        let address_only = || AnnounceLeaderRequest { address: leader.address.clone(), ..Default::default() };
-        self.accepts(node_id, leader.raft_id, &leader.proof).then(address_only)
+    /// Whether `leader` is a result of [`RootCa::sign_announcement`] for this node.
+    pub(crate) fn accepts_announcement(&self, node_id: &NodeId, leader: &AnnounceLeaderRequest) -> bool {
+        self.has_signed(&announcement(node_id, leader), &leader.signature)
     }
 
     fn has_signed(&self, text: &[u8], signature: &[u8]) -> bool {
@@ -113,12 +108,11 @@ mod tests {
         let key = RootKey::of(&certificates(root.certificate_pem()).unwrap()[0]).unwrap();
         let own = AnnounceLeaderRequest { address: "a:1".into(), raft_id: 7, generation_base: 1, ..Default::default() };
         let seen = root.sign_announcement(node_id, own).unwrap();
-        assert_eq!(key.verified(node_id, &seen), Some(seen.clone()));
-        assert_eq!(key.verified(NodeId::new("b"), &seen), None);
+        assert!(key.accepts_announcement(node_id, &seen));
+        assert!(!key.accepts_announcement(NodeId::new("b"), &seen));
         let forged = AnnounceLeaderRequest { generation_base: u64::MAX, restored: true, ..seen.clone() };
         for forged in [forged.clone(), AnnounceLeaderRequest { signature: Default::default(), ..forged }] {
-            let verified = key.verified(node_id, &forged).unwrap();
-            assert_eq!((verified.generation_base, verified.restored), (0, false));
+            assert!(!key.accepts_announcement(node_id, &forged));
         }
     }
 }

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 use skep_admission::untrusted::{Checked, self};
 
 use super::issuer::Issuer;
-use super::reason::Reason;
+use crate::reason::Reason;
 use super::root::{self, BACKDATE, RootCa};
 use super::token::{JoinToken, Validity};
 use crate::clocks;

@@ -14,7 +14,7 @@ use skep_proto::v1::{
 };
 use tonic::{Request, Status};
 
-use super::reason::Reason;
+use crate::reason::Reason;
 use super::service::{CaService, NewNode, NodeRegistry};
 use super::{BACKDATE, RootCa, certificate, new_tokens};
 use crate::peer::Peer;

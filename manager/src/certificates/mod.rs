@@ -1,4 +1,4 @@
-//! The leader's loop that gets certificates for host names. [`skep_plan::routing::certificates`] decides what is due;
+//! The leader's loop that gets certificates for host names. [`skep_domain::routing::certificates`] decides what is due;
 //! this module signs with the local CA, talks to the ACME server, and stores the results.
 
 mod acme;
@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use skep_common::labels::HostName;
-use skep_plan::routing::certificates::{self, CertificateWork};
 use skep_state::State;
 use tokio::time::sleep;
+use skep_domain::routing::certificates::{CertificateWork, self};
 
 use crate::control::Control;
 use acme::AcmeClient;

@@ -17,15 +17,6 @@ use skep_plan::cluster::clocks::{Verdict, agree, judge};
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Node, Role};
 
-/// What a node shows to a caller without a certificate, whatever the clocks say.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NodeClock {
-    /// The time of its machine. `None`: the node has not answered the request for it.
-    pub time: Option<SystemTime>,
-    /// When its certificate expires.
-    pub certificate_expiry: SystemTime,
-}
-
 /// The time of a clock at one moment.
 #[derive(Debug, Clone, Copy)]
 struct ClockReading {

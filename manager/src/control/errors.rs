@@ -4,12 +4,12 @@
 
 use skep_common::phrases::OUT_OF_SEQUENCE;
 use skep_common::{Hinted, error_chain};
-use skep_plan::access::Denial;
-use skep_plan::access::tokens::AccessError;
-use skep_plan::validate;
 use skep_proto::v1::{Meta, ObjectKind, RefusalReason};
 use skep_state::FindError;
 use tonic::{Code, Status};
+use skep_admission::access::tokens::AccessError;
+use skep_admission::access::Denial;
+use skep_admission::validate;
 
 use super::is_connection_lost;
 use crate::{raft, store};
@@ -104,11 +104,11 @@ pub(crate) fn invalid(error: validate::Error) -> Status {
 }
 
 /// Converts the refusal of a request for a stack.
-pub(super) fn stack(error: skep_plan::stack::Error) -> Status {
-    if let skep_plan::stack::Error::Denied(denial) = error {
+pub(super) fn stack(error: skep_stacks::stack::Error) -> Status {
+    if let skep_stacks::stack::Error::Denied(denial) = error {
         return denied(denial);
     }
-    let is_missing = matches!(error, skep_plan::stack::Error::NotFound(_));
+    let is_missing = matches!(error, skep_stacks::stack::Error::NotFound(_));
     let code = if is_missing { Code::NotFound } else { Code::FailedPrecondition };
     let mut status = Status::new(code, skep_common::shortened(&error.to_string(), MAX_REFUSAL));
     if error.is_temporary() {

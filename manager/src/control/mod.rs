@@ -8,14 +8,18 @@
 
 mod access;
 mod cluster;
+pub(crate) mod departure;
 mod errors;
 mod events;
+mod forward;
+mod grpc;
 pub(crate) mod health;
 mod images;
 mod moves;
 mod networks;
 mod nodes;
-mod notifications;
+pub(crate) mod notifications;
+mod proposal;
 mod route;
 mod routes;
 mod secrets;
@@ -26,9 +30,9 @@ pub(crate) mod task_api;
 mod tasks;
 mod volumes;
 
-pub use crate::leader::PlannerWork;
 pub(crate) use errors::{invalid, is_leaderless, leaderless, raft as raft_error, store as store_error};
 pub(crate) use nodes::removal as node_removal;
+pub(crate) use grpc::ControlService;
 pub use route::InProcess;
 pub(crate) use route::{MAX_MESSAGE_BYTES, is_connection_lost};
 pub use task_api::TaskConnection;
@@ -39,19 +43,21 @@ use std::time::{Duration, Instant, SystemTime};
 
 use prost::Message;
 use skep_common::Hinted;
-use skep_plan::access::audit;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, ApiCall, Command, Role, control_server};
 use skep_state::State;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
+use tracing::Instrument as _;
+use skep_admission::access::audit;
 
 use crate::clocks::Clocks;
-use crate::dispatch::facts::ReportedFacts;
-use crate::leader::channel::LeaderChannel;
-use crate::nodes::liveness::Liveness;
+use crate::dialer::Dialer;
+use crate::reported_facts::ReportedFacts;
+use crate::leader_channel::LeaderChannel;
+use crate::liveness::Liveness;
 use crate::peer::{Peer, require_manager};
-use crate::raft::{self, Dialer, Raft};
+use crate::raft::{self, Raft};
 use crate::store::{self, Store, View};
 use crate::successor::{LastSuccessor, Successor};
 
@@ -64,6 +70,17 @@ const RECENT_CHANGE: Duration = Duration::from_millis(10);
 /// The number of attempts if an object is changed at the same time. The leader changes a service a few times a second
 /// during an update, and an attempt takes some milliseconds.
 const MAX_ATTEMPTS: u32 = 10;
+
+/// What the planner of a manager has done since the start of the daemon.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PlannerWork {
+    /// The number of plans.
+    pub plans: u64,
+    /// The time for computing them.
+    pub time: Duration,
+    /// The number of their actions.
+    pub actions: u64,
+}
 
 /// The cluster's API at one manager.
 #[derive(Clone)]
@@ -110,7 +127,7 @@ impl Control {
         dialer: Arc<dyn Dialer>,
         stop: CancellationToken,
     ) -> Self {
-        skep_plan::interrupt::set_hook(skep_budget::checkpoint);
+        skep_domain::interrupt::set_hook(skep_budget::checkpoint);
         let leader = LeaderChannel::new(Arc::clone(&dialer));
         Self {
             raft,
@@ -296,20 +313,23 @@ pub(crate) struct Call {
     is_confirmed: AtomicBool,
 }
 
-impl Call {
-    /// The answer, if an earlier attempt succeeded.
-    fn answered<T: Message + Default>(&self) -> Option<Result<T, Status>> {
-        let answer = self.view.state.answer_of(&self.id)?;
-        Some(
-            T::decode(answer)
-                .map_err(|error| Status::internal(format!("the stored answer of this call is invalid: {error}"))),
-        )
-    }
+/// The span of a call.
+fn span(method: &'static str) -> tracing::Span {
+    tracing::info_span!("control", method)
 }
 
 /// The current time of this machine.
 pub(crate) fn now() -> UnixTime {
     SystemTime::now().into()
+}
+
+/// Lists methods for the gRPC server.
+macro_rules! methods {
+    ($($method:ident)*) => {
+        &[$((stringify!($method), |control, request| {
+            Ok(grpc::encode_answer(control_server::Control::$method(control, grpc::decode_request(request)?)))
+        })),*]
+    };
 }
 
 /// Implements the gRPC service. Each line has a method, its messages, and its handler. `any_manager`: the manager that
@@ -324,51 +344,42 @@ macro_rules! control_calls {
                 $(, creates $id:ident)?;)*
         }
     ) => {
+        /// The methods with one answer, by their names in Rust.
+        const METHODS: &[(&str, grpc::Method)] = methods!($($a_method)* $($l_method)* $($method)*);
+
         #[tonic::async_trait]
         impl control_server::Control for Control {
             $(
-                #[tracing::instrument(name = "control", skip_all, fields(method = stringify!($a_method)))]
                 async fn $a_method(
                     &self,
                     request: Request<skep_proto::v1::$a_request>,
                 ) -> Result<Response<skep_proto::v1::$a_response>, Status> {
                     route::authorise(self, &request)?;
                     let rights = route::rights(&request)?;
-                    let answer = $a_module::$a_handler(self, request.into_inner()).await?;
+                    let handled = $a_module::$a_handler(self, request.into_inner());
+                    let answer = handled.instrument(span(stringify!($a_method))).await?;
                     self.visible(rights.as_ref(), answer).map(Response::new)
                 }
             )*
 
             $(
-                #[tracing::instrument(name = "control", skip_all, fields(method = stringify!($l_method)))]
                 async fn $l_method(
                     &self,
                     request: Request<skep_proto::v1::$l_request>,
                 ) -> Result<Response<skep_proto::v1::$l_response>, Status> {
                     route::authorise(self, &request)?;
-                    let (message, route) = route::CallMetadata::of(request)?;
-                    let mut router = route::Router::new(self, &route);
-                    loop {
-                        let answer = match router.next().await? {
-                            route::Target::Here => {
-                                let handled = Box::pin($l_module::$l_handler(self, message.clone()));
-                                let answer = self.within_budget(route.rights.as_ref(), &route.author, handled).await;
-                                let answer = answer.and_then(|answer| self.visible(route.rights.as_ref(), answer));
-                                router.check_own(answer).await
-                            }
-                            route::Target::Leader(mut client) => {
-                                router.call_leader(client.$l_method(route.forward(message.clone()))).await
-                            }
-                        };
-                        if let Some(answer) = answer {
-                            return answer;
-                        }
-                    }
+                    let (message, metadata) = route::CallMetadata::of(request)?;
+                    let handler = forward::Handler::Repeatable(|control, rights, message| Box::pin(async move {
+                        let answer = $l_module::$l_handler(control, grpc::decode(message)?).await?;
+                        Ok(grpc::encode(&control.visible(rights, answer)?))
+                    }));
+                    let (method, message) = (stringify!($l_method), grpc::encode(&message));
+                    let call = forward::LeaderCall { method, metadata, message, handler };
+                    grpc::decode(call.run(self).await?).map(Response::new)
                 }
             )*
 
             $(
-                #[tracing::instrument(name = "control", skip_all, fields(method = stringify!($method)))]
                 async fn $method(
                     &self,
                     request: Request<skep_proto::v1::$request>,
@@ -376,42 +387,14 @@ macro_rules! control_calls {
                     route::authorise(self, &request)?;
                     self.require_no_successor()?;
                     #[allow(unused_mut, reason = "only messages that create an object have an id")]
-                    let (mut message, mut route) = route::CallMetadata::of(request)?;
-                    $(route.set_object_id(&mut message.$id);)?
-                    let mut router = route::Router::new(self, &route);
-                    loop {
-                        let answer = match router.next().await.map_err(|error| router.conclude(error))? {
-                            route::Target::Here => {
-                                let handled = async {
-                                    let mut quick = self.begin_unconfirmed(route.call.clone()).filter(|_| route.creates);
-                                    loop {
-                                        let call = match quick.take() {
-                                            Some(call) => call,
-                                            None => Box::pin(self.begin(route.call.clone())).await?,
-                                        };
-                                        let (rights, audit) = (route.rights.clone(), route.audit.clone());
-                                        let call = Call { author: route.author.clone(), rights, audit, ..call };
-                                        let answer = match call.answered() {
-                                            Some(answer) => answer,
-                                            None => $module::$handler(self, &call, message.clone()).await,
-                                        };
-                                        if call.is_confirmed.into_inner() {
-                                            break answer;
-                                        }
-                                    }
-                                };
-                                let (rights, handled) = (route.rights.as_ref(), Box::pin(handled));
-                                let answer = self.within_budget(rights, &route.author, handled).await;
-                                router.check_own(answer).await
-                            }
-                            route::Target::Leader(mut client) => {
-                                Box::pin(router.call_leader(client.$method(route.forward(message.clone())))).await
-                            }
-                        };
-                        if let Some(answer) = answer {
-                            return answer.map_err(|error| router.conclude(error));
-                        }
-                    }
+                    let (mut message, mut metadata) = route::CallMetadata::of(request)?;
+                    $(metadata.set_object_id(&mut message.$id);)?
+                    let handler = forward::Handler::Change(|control, call, message| Box::pin(async move {
+                        Ok(grpc::encode(&$module::$handler(control, call, grpc::decode(message)?).await?))
+                    }));
+                    let (method, message) = (stringify!($method), grpc::encode(&message));
+                    let call = forward::LeaderCall { method, metadata, message, handler };
+                    grpc::decode(call.run(self).await?).map(Response::new)
                 }
             )*
 

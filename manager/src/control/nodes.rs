@@ -4,8 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::Hinted;
-use skep_plan::nodes::NO_HEARTBEAT_YET;
-use skep_plan::validate;
 use skep_proto::id::NodeId;
 use skep_proto::v1::{
     Action, Empty, GetRequest, ListNodesRequest, ListNodesResponse, Node, NodeRemark, NodeState, ObjectKind,
@@ -13,9 +11,10 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 use tonic::{Code, Status};
+use skep_domain::nodes::NO_HEARTBEAT_YET;
+use skep_admission::validate;
 
-use super::{Call, Control, MAX_ATTEMPTS, errors};
-use crate::nodes::departure;
+use super::{Call, Control, MAX_ATTEMPTS, departure, errors};
 use crate::raft;
 
 /// How long the demotion of the only voter waits for the promotion of another node, and how often it looks.

@@ -6,7 +6,6 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
-use skep_proto::v1::control_client::ControlClient;
 use skep_proto::v1::{AuditEntry, Rights};
 use skep_proto::{AUDIT, AUTHOR, RIGHTS};
 use tonic::metadata::MetadataValue;
@@ -116,7 +115,7 @@ pub(super) enum Target {
     /// This manager, because it leads.
     Here,
     /// Another manager.
-    Leader(ControlClient<Channel>),
+    Leader(Channel),
 }
 
 /// Finds the leader for each attempt of a call, and decides whether a failed attempt is repeated.
@@ -169,7 +168,7 @@ impl<'a> Router<'a> {
             .leader
             .to(&leader.address)
             .map_err(|e| Status::unavailable(format!("can't connect to the leader at {}: {e}", leader.address)))?;
-        Ok(Target::Leader(ControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)))
+        Ok(Target::Leader(channel))
     }
 
     /// Waits for the answer of another manager. `None`: the caller must try again.

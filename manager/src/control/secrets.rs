@@ -1,7 +1,7 @@
 //! Calls for secrets and configs. Other data makes a new version of the object. This API never returns the data of a
 //! secret.
 
-use skep_plan::{validate, versions};
+use skep_plan::versions;
 use skep_proto::v1::{
     Action, Config, CreateConfigRequest, CreateSecretRequest, Empty, GetRequest, ListConfigsRequest,
     ListConfigsResponse, ListSecretsRequest, ListSecretsResponse, ObjectKind, Secret, UpdateConfigRequest,
@@ -9,6 +9,7 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 use tonic::Status;
+use skep_admission::validate;
 
 use super::{Call, Control, errors};
 

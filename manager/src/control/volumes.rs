@@ -1,9 +1,9 @@
 //! Calls for the volumes that the cluster knows. Their data belongs to the nodes.
 
-use skep_plan::volumes::{self, RemovalError};
 use skep_proto::v1::{BackupChange, BackupPlanRequest, Empty, GetRequest, ListVolumesResponse};
 use skep_state::State;
 use tonic::Status;
+use skep_domain::volumes::{RemovalError, self};
 
 use super::{Call, Control};
 
@@ -29,7 +29,7 @@ pub(super) async fn note_backup_plan(control: &Control, call: &Call, plan: Backu
 
 /// Changes the settings of the swarm's backups, begins a round, or stores a result.
 pub(super) async fn change_backups(control: &Control, call: &Call, change: BackupChange) -> Result<Empty, Status> {
-    let plan = |state: &State| match skep_plan::swarm_backups::change(state, &change, super::now()) {
+    let plan = |state: &State| match skep_domain::volumes::swarm_backups::change(state, &change, super::now()) {
         Ok(action) => Ok((Vec::from_iter(action), Empty {})),
         Err(error) => Err(Status::failed_precondition(error.to_string())),
     };

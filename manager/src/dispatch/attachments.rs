@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use backon::{ConstantBuilder, Retryable as _};
 use skep_common::Hinted;
-use skep_plan::untrusted::Checked;
-use skep_plan::validate;
 use skep_proto::id::{NetworkId, NodeId, ServiceId};
 use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{
@@ -15,6 +13,8 @@ use skep_proto::v1::{
     NetworkAttachmentConfig, Placement, ResolutionMode, RestartPolicy, ServiceSpec, TaskSpec,
 };
 use tonic::{Request, Status};
+use skep_admission::untrusted::Checked;
+use skep_admission::validate;
 
 use crate::control::{Control, InProcess};
 
@@ -46,11 +46,10 @@ pub(super) async fn attach(
         let check = || std::future::ready(validate::free_address(&control.store.view().state, &network));
         check.retry(WAIT_FOR_ADDRESS).await.map_err(|why| Status::resource_exhausted(why.to_string()))?;
     }
-    // Workers of wire version 5 expect their IPv6 address in the answer.
-    let (id, ipv6_address) = (request.service_id.clone(), request.ipv6_address.clone());
+    let id = request.service_id.clone();
     let spec = attachment_spec(node_id, network.id(), request);
     control.create_service(as_manager(CreateServiceRequest { spec: Some(spec), id })).await?;
-    Ok(AttachContainerResponse { network_id: network.id, ipv6_address })
+    Ok(AttachContainerResponse { network_id: network.id })
 }
 
 fn attachment_spec(node_id: &NodeId, network_id: &NetworkId, request: AttachContainerRequest) -> ServiceSpec {

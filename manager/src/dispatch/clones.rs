@@ -8,13 +8,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use skep_common::Hinted;
-use skep_plan::untrusted;
 use skep_proto::v1::manager_address_client::ManagerAddressClient;
 use skep_proto::v1::{CurrentManagerRequest, Node, NodeDescription};
 use tonic::Status;
+use skep_admission::untrusted;
 
 use crate::control::Control;
-use crate::nodes::NODE_PORT;
+use crate::dialer::NODE_PORT;
 
 /// How long a machine that has accepted the connection may take to answer. Workers wait 15 s for a session.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::generations::GenerationTracker;
-use crate::nodes::liveness::Liveness;
+use crate::liveness::Liveness;
 use crate::store::{Store, View};
 
 /// The number of states that a session may be behind. Enough for the time in which one message waits for a slow worker

@@ -2,17 +2,16 @@
 //! assignment from its own applied state (`skep_plan::assignment`), and forwards the worker's reports to the leader.
 //!
 //! Managers have a worker too. The node id is taken from the caller's certificate, so that a node can report only about
-//! itself. Each message passes [`skep_plan::untrusted`] before it is used.
+//! itself. Each message passes [`skep_admission::untrusted`] before it is used.
 
 mod attachments;
 mod barrier;
 mod clones;
-pub(crate) mod facts;
 mod feed;
 pub(crate) mod generations;
 pub(crate) mod heartbeat;
+pub(crate) mod images;
 mod logs;
-mod quota;
 mod redirect;
 pub(crate) mod relay;
 mod service;
@@ -24,7 +23,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use skep_plan::untrusted::{self, Checked, Reporter, Untrusted};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{SessionMessage, session_message};
 use skep_state::State;
@@ -32,19 +30,20 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Status};
+use skep_admission::untrusted::{Checked, Reporter, Untrusted, self};
 
-use crate::nodes::liveness::Liveness;
+use crate::liveness::Liveness;
 use crate::peer::require_node;
 use crate::raft::Raft;
 use crate::store::Store;
 use barrier::SharedBarrier;
-use facts::ReportedFacts;
+use crate::reported_facts::ReportedFacts;
 use feed::Feed;
 use generations::GenerationTracker;
 use relay::Relay;
 
 pub(crate) use logs::Subscriptions;
-use quota::Quotas;
+use crate::node_quota::Quotas;
 pub use service::DispatcherService;
 
 /// An open session with a worker.

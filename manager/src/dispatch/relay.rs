@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Status};
 
 use super::heartbeat::Heartbeats;
-use crate::leader::channel::LeaderChannel;
+use crate::leader_channel::LeaderChannel;
 use crate::nodes::reports::ReportHandler;
 use crate::raft::Raft;
 

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use skep_plan::cluster::wire_version;
-use skep_plan::untrusted::{self, Checked, Registration};
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{
@@ -20,18 +19,18 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
+use skep_admission::untrusted::{Checked, Registration, self};
 
 use super::relay::Item;
 use super::{
-    Dispatcher, attachments, clones, generation_base, heartbeat, quota, redirect, refused, session, source_address,
+    Dispatcher, attachments, clones, generation_base, heartbeat, redirect, refused, session, source_address,
 };
-use crate::control::Control;
-use crate::images::Images;
-use crate::nodes::departure;
+use crate::control::{Control, departure};
+use super::images::Images;
 use crate::peer::{removed, require_node};
 use crate::store::Store;
 
-use super::quota::CallPermit;
+use crate::node_quota::{self, CallPermit};
 
 /// The number of messages that can wait for a slow worker.
 const SESSION_QUEUE_SIZE: usize = 64;
@@ -73,7 +72,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         if let Some(node) = known.as_ref().filter(|_| follows_redirect)
             && let Some(target) = redirect::target(&self.control, &view.state, node, sessions)
         {
-            this.quotas.spend(&peer.node_id, quota::KNOWN_REGISTRATION, Instant::now())?;
+            this.quotas.spend(&peer.node_id, node_quota::KNOWN_REGISTRATION, Instant::now())?;
             let redirect = SessionMessage { kind: Some(session_message::Kind::RedirectAddress(target)) };
             return Ok(Response::new(Box::pin(futures::stream::iter([Ok(redirect)]))));
         }
@@ -81,7 +80,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
             let status = node.status();
             *node.description() == description && status.message == message && Some(&status.address) == address.as_ref()
         };
-        let cost = if known.as_ref().is_some_and(is_stored) { quota::KNOWN_REGISTRATION } else { quota::REGISTRATION };
+        let cost = if known.as_ref().is_some_and(is_stored) { node_quota::KNOWN_REGISTRATION } else { node_quota::REGISTRATION };
         this.quotas.spend(&peer.node_id, cost, Instant::now())?;
         if let (Some(node), Some(instance_id)) = (&known, &instance_id)
             && clones::has_moved(node, &description, address.as_deref())
@@ -176,13 +175,13 @@ impl dispatcher_server::Dispatcher for DispatcherService {
 
     async fn get_image_trust(&self, request: Request<GetImageTrustRequest>) -> Result<Response<ImageTrust>, Status> {
         let (node_id, request) = self.dispatcher.receive(request)?;
-        self.dispatcher.quotas.spend(&node_id, quota::IMAGE_TRUST, Instant::now())?;
-        Ok(Response::new(skep_plan::access::image_trust(&self.control.store.view().state, &request.name)))
+        self.dispatcher.quotas.spend(&node_id, node_quota::IMAGE_TRUST, Instant::now())?;
+        Ok(Response::new(skep_admission::access::image_trust(&self.control.store.view().state, &request.name)))
     }
 
     async fn find_used_images(&self, request: Request<ImageReferences>) -> Result<Response<ImageReferences>, Status> {
         let (node_id, request) = self.dispatcher.receive(request)?;
-        self.dispatcher.quotas.spend(&node_id, quota::USED_IMAGES, Instant::now())?;
+        self.dispatcher.quotas.spend(&node_id, node_quota::USED_IMAGES, Instant::now())?;
         self.images.used(request.into_inner()).await.map(Response::new)
     }
 
@@ -191,7 +190,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         request: Request<AttachContainerRequest>,
     ) -> Result<Response<AttachContainerResponse>, Status> {
         let (node_id, request) = self.dispatcher.receive(request)?;
-        self.dispatcher.quotas.spend(&node_id, quota::ATTACHMENT, Instant::now())?;
+        self.dispatcher.quotas.spend(&node_id, node_quota::ATTACHMENT, Instant::now())?;
         attachments::attach(&self.control, &node_id, request).await.map(Response::new)
     }
 
@@ -206,7 +205,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
 
     async fn prepare_leave(&self, request: Request<Empty>) -> Result<Response<Empty>, Status> {
         let node_id = require_node(&request)?.node_id;
-        self.dispatcher.quotas.spend(&node_id, quota::DEPARTURE, Instant::now())?;
+        self.dispatcher.quotas.spend(&node_id, node_quota::DEPARTURE, Instant::now())?;
         departure::prepare(&self.control, &node_id).await;
         Ok(Response::new(Empty {}))
     }
@@ -288,8 +287,8 @@ fn cost_of(state: &State, report: &ReportRequest) -> Duration {
         let (Some(task), Some(new)) = (state.task(report.task_id()), &report.status) else { return false };
         task.observed().is_terminal() || *task.status() == TaskStatus { at_ns: task.status().at_ns, ..new.clone() }
     };
-    let cost = |report| if is_stored(report) { quota::KNOWN_STATUS } else { quota::STATUS };
-    let leaving = if report.leaving { quota::REGISTRATION } else { Duration::ZERO };
+    let cost = |report| if is_stored(report) { node_quota::KNOWN_STATUS } else { node_quota::STATUS };
+    let leaving = if report.leaving { node_quota::REGISTRATION } else { Duration::ZERO };
     report.statuses.iter().map(cost).sum::<Duration>() + leaving
 }
 

@@ -122,11 +122,11 @@ impl SentState {
 }
 
 pub(super) fn heartbeat_ns(state: &State) -> i64 {
-    skep_proto::time::duration_ns(skep_plan::defaults::heartbeat(state))
+    skep_proto::time::duration_ns(skep_domain::defaults::heartbeat(state))
 }
 
 pub(super) fn spread_ns(state: &State) -> i64 {
-    skep_proto::time::duration_ns(skep_plan::defaults::session_spread(state))
+    skep_proto::time::duration_ns(skep_domain::defaults::session_spread(state))
 }
 
 /// Acknowledges a generation for a node whose assignment it does not change.

@@ -6,7 +6,6 @@
 //! started.
 
 mod autoscaling;
-pub(crate) mod channel;
 mod stacks;
 mod tags;
 mod task_log;
@@ -18,11 +17,12 @@ use std::time::{Duration, Instant};
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use skep_common::debounce::Debounce;
 use skep_common::timer;
-use skep_plan::{Planner, Reason, assignment};
+use skep_plan::{Planner, assignment};
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, Role};
 use tokio_util::sync::CancellationToken;
+use skep_domain::round::draft::Reason;
 
 use crate::control::{Control, now};
 use crate::nodes::silent_nodes;
@@ -57,17 +57,6 @@ const DEMOTION_PAUSE_MAX: Duration = Duration::from_secs(30);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Deadline for the proposals of one plan.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(20);
-
-/// What the planner of a manager has done since the start of the daemon.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct PlannerWork {
-    /// The number of plans.
-    pub plans: u64,
-    /// The time for computing them.
-    pub time: Duration,
-    /// The number of their actions.
-    pub actions: u64,
-}
 
 /// Runs the leader's loops whenever this manager leads, until `stop` is cancelled.
 pub(crate) async fn run(control: Control, stop: CancellationToken) {

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, SelectAll};
-use skep_plan::untrusted::REMOVED_TASKS;
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::peers_client::PeersClient;
@@ -17,6 +16,7 @@ use skep_proto::v1::{LogBatch, LogFailure, LogOptions, Task, TaskLogsRequest, Ta
 use skep_state::State;
 use tokio_stream::StreamExt;
 use tonic::Status;
+use skep_admission::untrusted::REMOVED_TASKS;
 
 use crate::logs::queue::{self as log_queue, Sender};
 use crate::{MAX_LOG_READERS, Manager};
@@ -322,13 +322,8 @@ impl Manager {
         }
         // The first batch of each stream contains the ids of the tasks that it covers.
         let mut streams = Vec::new();
-        let options = request.options.unwrap_or_default();
         for mut stream in answered {
             let Ok(Some(Ok(batch))) = tokio::time::timeout(FIRST_BATCH_TIMEOUT, stream.next()).await else { continue };
-            // A manager of an earlier version names no nodes, and would pass on the lines that don't match.
-            if batch.covered_node_ids.is_empty() && !options.grep.is_empty() {
-                continue;
-            }
             let covered: Vec<OwnedTaskId> = batch.covered_task_ids.into_iter().map(Into::into).collect();
             let tasks = covered.iter().filter_map(|id| missing.take(id)).collect();
             let nodes = batch.covered_node_ids.iter().filter_map(|id| missing_nodes.take(NodeId::new(id))).collect();

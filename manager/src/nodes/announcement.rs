@@ -4,14 +4,14 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use skep_plan::untrusted::{self, AnnouncementAnswer, Checked};
 use skep_proto::id::NodeId;
 use skep_proto::v1::manager_address_client::ManagerAddressClient;
 use skep_proto::v1::{AnnounceLeaderRequest, Node};
+use skep_admission::untrusted::{AnnouncementAnswer, Checked, self};
 
 use crate::ca::root::{self, RootCa};
 use crate::control::Control;
-use crate::nodes::NODE_PORT;
+use crate::dialer::NODE_PORT;
 
 /// How long a node may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,24 +2,21 @@
 //! leader.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
-use skep_plan::membership::address_refusal;
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{
-    Action, ApiCall, Availability, Cluster, Command, Node, NodeChange, NodeDescription, NodeSpec, NodeState,
-    NodeStatus, ProposeRequest, Role,
+    Action, Availability, Cluster, Node, NodeChange, NodeDescription, NodeSpec, NodeState,
+    NodeStatus, Role,
 };
-use tonic::{Code, Status};
+use tonic::Status;
+use skep_admission::membership::address_refusal;
 
 use crate::ca::{NewNode, NodeRegistry, Reason};
-use crate::control::{Control, is_leaderless, leaderless, raft_error, store_error};
-use crate::store;
+use crate::control::{Control, raft_error};
 
-/// Deadline for a read or a write, including an election.
+/// Deadline for a read, including an election.
 const DEADLINE: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The nodes in the replicated state.
 pub(crate) struct ReplicatedRegistry(pub(crate) Control);
@@ -58,7 +55,7 @@ impl NodeRegistry for ReplicatedRegistry {
 
     async fn register(&self, new: NewNode) -> Result<(), Status> {
         let state = self.0.store.view().state;
-        let joining = skep_plan::validate::joining(&state, &new.networks);
+        let joining = skep_admission::validate::joining(&state, &new.networks);
         joining.map_err(|error| Reason::Network.status(error.to_string()))?;
         let source = new.address.map(|address| address.ip());
         if let Some(refusal) = new.data_path.and_then(|address| address_refusal(&state, address, source)) {
@@ -87,51 +84,13 @@ impl NodeRegistry for ReplicatedRegistry {
             certificate_role: new.role.into(),
             ..Node::default()
         };
-        self.write(vec![Action::put(node)]).await
+        self.0.propose_to_leader(vec![Action::put(node)]).await
     }
 
     async fn set_certificate_role(&self, node_id: &NodeId, role: Role) -> Result<(), Status> {
         let change =
             NodeChange { id: node_id.to_string(), certificate_role: Some(role.into()), ..NodeChange::default() };
-        self.write(vec![Action::new(change)]).await
-    }
-}
-
-impl ReplicatedRegistry {
-    /// Has the leader commit actions. The attempts have the same call id, so that the actions are applied only once.
-    pub(super) async fn write(&self, actions: Vec<Action>) -> Result<(), Status> {
-        let call = Some(ApiCall { id: skep_proto::id::new(), ..ApiCall::default() });
-        let at_ns = skep_proto::time::unix_ns(self.0.clocks.now());
-        let command = Command { at_ns, actions, call, ..Command::default() };
-        let until = Instant::now() + DEADLINE;
-        loop {
-            match self.write_once(&command).await {
-                Err(status) if status.code() == Code::Unavailable && Instant::now() < until => {
-                    // Wait for an election. Report a longer loss of the leader to the caller.
-                    if tokio::time::timeout(Duration::ZERO, self.0.raft.wait_leaderless()).await.is_ok() {
-                        return Err(if is_leaderless(&status) { status } else { leaderless(status.message()) });
-                    }
-                }
-                result => return result,
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-    }
-
-    async fn write_once(&self, command: &Command) -> Result<(), Status> {
-        let leadership = self.0.raft.leadership().borrow().clone();
-        let reply = if leadership.is_self {
-            store::propose_command(&self.0.raft, command, DEADLINE).await.map_err(store_error)?
-        } else {
-            let leader = leadership.leader.ok_or_else(|| Status::unavailable("the managers are electing a leader"))?;
-            let channel = self.0.leader.to(&leader.address).map_err(|e| Status::unavailable(e.to_string()))?;
-            let mut client = PeersClient::new(channel);
-            let call = client.propose(ProposeRequest { command: Some(command.clone()) });
-            let answer = tokio::time::timeout(DEADLINE, call).await;
-            let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("the leader did not answer")));
-            answer.inspect_err(|_| self.0.leader.close())?.into_inner().reply.unwrap_or_default()
-        };
-        store::accepted(reply).map(|_| ()).map_err(store_error)
+        self.0.propose_to_leader(vec![Action::new(change)]).await
     }
 }
 

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use skep_plan::conditions::failures;
-use skep_plan::{facts, reports};
+use skep_plan::reports;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Action, NodeBeat, RelayRequest, Task};
 use skep_state::State;
 use tonic::Status;
+use skep_health::conditions::failures;
+use skep_domain::facts;
 
 use crate::control;
-use crate::nodes::liveness::Liveness;
+use crate::liveness::Liveness;
 use crate::raft::Raft;
 use crate::store::{self, Store};
 

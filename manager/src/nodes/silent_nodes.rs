@@ -31,7 +31,7 @@ use skep_domain::defaults;
 use crate::clocks;
 use crate::dialer::NodeClock;
 use crate::control::Control;
-use crate::nodes::NODE_PORT;
+use crate::dialer::NODE_PORT;
 use crate::nodes::announcement::announce_leader;
 use crate::side_runtime::SideRuntime;
 
@@ -254,7 +254,7 @@ async fn probe_repeatedly(control: Control, id: OwnedNodeId, turns: Arc<Turns>) 
 /// Finds out whether the certificate or the clock of a silent node prevents a session, and stores that in
 /// `control.liveness`.
 async fn check_certificate(control: &Control, node: &Node) {
-    let Some(clock) = clocks::comparison::read_node(control, node).await else { return };
+    let Some(clock) = clocks::comparison::read_node(&*control.dialer, node).await else { return };
     let Some(cluster) = control.store.view().state.cluster() else { return };
     let is_disputed = matches!(control.clocks.verdict(), Verdict::Disputed(_));
     let lockout = Lockout::of(clock, control.clocks.now(), is_disputed, cluster.certificate_lifetime());
