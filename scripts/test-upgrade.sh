@@ -4,7 +4,7 @@
 . "$(dirname "$0")/common.sh"
 
 # Without a tag: the oldest version whose formats Skep reads.
-from=${1:-$(git describe --tags --abbrev=0 2>/dev/null || echo 17684ca1)}
+from=${1:-$(git describe --tags --abbrev=0 2>/dev/null || echo 1865e963)}
 
 # Outside of the checkout, because cargo would apply both configurations.
 sources=${TMPDIR:-/tmp}/skep-earlier

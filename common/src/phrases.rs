@@ -25,7 +25,29 @@ pub const NO_SUCH_FILE: Phrase = Phrase("no such file or directory");
 /// In the error of a start: the command can't be executed.
 pub const PERMISSION_DENIED: Phrase = Phrase("permission denied");
 
+/// At the start of the reason why Git sync did not deploy a commit.
+pub const BUILD_FAILED: Phrase = Phrase("build failed");
+
+/// The first digits of a commit's id, as Git shows them.
+pub fn short_commit(commit: &str) -> String {
+    format!("{commit:.7}")
+}
+
+/// Says that Git sync did not deploy a commit, and why.
+pub fn commit_not_deployed(commit: &str, reason: &str) -> String {
+    let commit = short_commit(commit);
+    match BUILD_FAILED.rest_of(reason) {
+        Some(details) => format!("{BUILD_FAILED} for commit {commit}{details}"),
+        None => format!("commit {commit} was not deployed: {reason}"),
+    }
+}
+
 impl Phrase {
+    /// What follows these words, if a message starts with them.
+    pub fn rest_of(self, message: &str) -> Option<&str> {
+        message.strip_prefix(self.0)
+    }
+
     /// Whether a message has this cause.
     pub fn is_in(self, message: &str) -> bool {
         message.contains(self.0)
@@ -73,6 +95,13 @@ impl NodeProblem {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_build_is_the_outcome_of_its_commit() {
+        let text = |reason| commit_not_deployed("d7e8cb82f29e", reason);
+        assert_eq!(text("build failed: no such image"), "build failed for commit d7e8cb8: no such image");
+        assert_eq!(text("timed out"), "commit d7e8cb8 was not deployed: timed out");
+    }
 
     #[test]
     fn the_problem_of_a_node_is_read_from_stored_messages() {

@@ -50,6 +50,11 @@ impl Task {
         self.desired_state() == TaskState::Ready
     }
 
+    /// Whether the node of the task has reported that it has the task's images.
+    pub fn has_images(&self) -> bool {
+        self.observed() >= TaskState::Ready
+    }
+
     /// Whether the task waits for an address that its predecessor owns.
     pub fn inherits_address(&self) -> bool {
         self.networks.iter().any(|network| network.inherited)

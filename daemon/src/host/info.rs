@@ -58,7 +58,6 @@ impl HostInfo {
             allowed: Some(ServicePermissions {
                 names: config.allow_services.iter().map(|permission| permission.name().to_owned()).collect(),
             }),
-            proves_membership: true,
             wire_version: skep_proto::formats::WIRE,
             ..NodeDescription::default()
         }

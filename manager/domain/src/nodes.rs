@@ -14,7 +14,6 @@ use std::time::Duration;
 use std::net::{IpAddr, SocketAddr};
 
 use imbl::ordmap::DiffItem;
-use skep_common::Hinted;
 use skep_common::phrases::NodeProblem;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;

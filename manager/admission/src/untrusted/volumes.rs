@@ -130,7 +130,6 @@ mod tests {
                 incomplete: vec!["a/b".into()],
                 ..NodeVolumes::default()
             },
-            true,
             UnixTime::EPOCH,
         );
         let present =

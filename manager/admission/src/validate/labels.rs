@@ -7,7 +7,6 @@ use skep_common::labels::{
 };
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Service, ServiceSpec};
-use skep_state::State;
 
 use super::error::{Error, invalid};
 

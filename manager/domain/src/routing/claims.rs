@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_common::labels::{
-    HTTP, HTTP_CERTIFICATE, HTTP_DRAIN_TIMEOUT, HTTP_HOLD_TIMEOUT, HTTP_REDIRECT, HTTP_TASK_TLS, HTTP_TLS, HostName,
+    HTTP, HTTP_CERTIFICATE, HTTP_DRAIN_TIMEOUT, HTTP_HOLD_TIMEOUT, HTTP_REDIRECT, HTTP_TLS, HostName,
     HttpAddress, HttpSettings,
 };
 use skep_proto::v1::{Protocol, Service, ServiceSpec};

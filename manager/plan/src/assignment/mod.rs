@@ -171,8 +171,7 @@ fn task_assignment(state: &State, task: &Task) -> Assignment {
     Assignment { kind: Some(Kind::Task(Box::new(assigned))) }
 }
 
-/// The labels of a service without those that have become [`PortConfig::host_ips`]. A node of an older version does not
-/// apply the labels that limit callers if one with a similar name is unknown to it.
+/// The labels of a service without those that have become [`PortConfig::host_ips`].
 fn labels_for_nodes(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.labels().clone();
     labels.retain(|label, _| !ports::is_address_label(label));

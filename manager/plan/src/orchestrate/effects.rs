@@ -67,7 +67,7 @@ pub(super) fn create(
         job: service.is_job(),
         run: service.runs().number,
         history: attempt.and_then(|last| restart::history(service, last, spec_version, draft.now)).map(Box::new),
-        replaces: predecessor.map(|old| Box::new(replacement(&draft.state, service, old, new.intent))),
+        replaces: predecessor.map(|old| Box::new(replacement(service, old, new.intent))),
         ..Task::default()
     });
     let text = match (new.intent.map(|intent| intent.cause), slot.state) {
@@ -80,7 +80,7 @@ pub(super) fn create(
     slot.state = SlotState::Live;
 }
 
-fn replacement(state: &State, service: &Service, old: &Task, intent: Option<Intent>) -> Replacement {
+fn replacement(service: &Service, old: &Task, intent: Option<Intent>) -> Replacement {
     let cause = intent.map_or(ReplacementCause::Restart, |intent| intent.cause);
     let is_compared = cause == ReplacementCause::Update && !old.has_failed_check();
     let worked = verification::is_verified(old) || verification::serves(old);

@@ -1,4 +1,4 @@
-//! The leader's loop and its memory. Models `manager/src/leader/` and `manager/src/nodes/liveness.rs`.
+//! The leader's loop and its memory. Models `manager/src/leader/` and `manager/src/liveness.rs`.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! The rule for "this change replaces tasks", compared with what the planner does.
 
-use skep_plan::orchestrate::{replaces_tasks, same_meaning, tasks_to_replace};
+use skep_domain::services::canonical::{replaces_tasks, same_meaning};
+use skep_domain::services::target::tasks_to_replace;
 
 use super::*;
 

@@ -2,7 +2,7 @@
 //! image.
 
 use proptest::prelude::*;
-use skep_plan::assignment::{Delta, NodeAssignments, images, self};
+use skep_plan::assignment::{Delta, NodeAssignments, self};
 use skep_plan::images::{self, names};
 use skep_proto::id::{ImageNameId, NodeId};
 use skep_proto::v1::assignment::Kind as Assigned;
@@ -162,7 +162,7 @@ fn the_wait_for_an_image_has_a_deadline() {
         w.turn(2000, 5);
     }
     assert_eq!((status(&w).state(), w.ready("web").len()), (UpdateState::Paused, 1));
-    assert!(status(&w).message.contains("did not arrive within 30 minutes"), "{}", status(&w).message);
+    assert!(status(&w).message.contains("timed out after 30 minutes"), "{}", status(&w).message);
 }
 
 #[test]
@@ -311,8 +311,8 @@ fn two_nodes_keep_an_image_that_no_registry_has() {
         assert!(change.is_some_and(|change| change.put.len() == 1), "the node is told");
         name(&mut w, "api", 2, origin, ImageNaming::Registry);
         assert_eq!(keepers(&w), expected);
-        assert!(images::may_get(&w.state, NodeId::new(expected[1]), &digest(1)));
-        assert!(!images::may_get(&w.state, NodeId::new("node3"), &digest(1)));
+        assert!(assignment::images::may_get(&w.state, NodeId::new(expected[1]), &digest(1)));
+        assert!(!assignment::images::may_get(&w.state, NodeId::new("node3"), &digest(1)));
         change_node(&mut w, origin, |node| node.status.as_mut().unwrap().state = NodeState::Down.into());
         assert_eq!(keepers(&w), after_loss);
     }

@@ -110,7 +110,7 @@ fn a_job_is_not_updated_step_by_step_and_stays_a_job() {
     let restart = service.spec().task().restart.unwrap();
     assert_eq!(restart.condition(), RestartCondition::OnFailure, "what succeeds is not started again");
     let other = ServiceSpec { mode: Some(Mode::Global(Global {})), ..wanted };
-    assert!(skep_plan::validate::service(&w.state, other, Some(&service)).is_err());
+    assert!(skep_admission::validate::service(&w.state, other, Some(&service)).is_err());
 }
 
 fn scheduled(labels: &[(&str, &str)]) -> ServiceSpec {

@@ -1,7 +1,7 @@
 //! Nodes that join, leave, fail or are drained.
 
-use skep_plan::membership;
 use skep_proto::id::{NetworkId, NodeId, ServiceId};
+use skep_admission::membership;
 
 use super::*;
 
@@ -186,7 +186,7 @@ fn the_order_of_a_drain_ends_with_the_drain() {
     for (availability, is_kept) in [(Availability::Drain, true), (Availability::Active, false)] {
         let mut spec = node.spec().clone();
         spec.set_availability(availability);
-        assert_eq!(skep_plan::validate::node(&w.state, &node, spec).unwrap().drains_start_first(), is_kept);
+        assert_eq!(skep_admission::validate::node(&w.state, &node, spec).unwrap().drains_start_first(), is_kept);
     }
 }
 

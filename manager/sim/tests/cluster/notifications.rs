@@ -11,7 +11,6 @@ use skep_health::notifications::{Notifier, outage};
 use skep_domain::text::kind_name;
 use skep_health::outbox::{DeliveryFailure, self};
 use skep_health::conditions::{Observations, self};
-use skep_admission::validate;
 
 use crate::fixtures::{SECOND, Stepper, container};
 

@@ -81,7 +81,7 @@ fn more_replicas_than_the_nodes_can_run_are_refused() {
     // After nodes are removed, scaling down is still accepted.
     let old = Service { spec: Some(spec("was", 2500)), previous_spec: Some(spec("was", 4500)), ..Service::default() };
     for (replicas, accepted) in [(1, true), (2000, true), (2500, true), (4500, true), (4501, false)] {
-        let answer = skep_plan::validate::service(&w.state, spec("was", replicas), Some(&old));
+        let answer = skep_admission::validate::service(&w.state, spec("was", replicas), Some(&old));
         assert_eq!(answer.is_ok(), accepted, "{replicas}: {answer:?}");
     }
 }
@@ -102,7 +102,7 @@ fn spread_preferences_come_before_load() {
     for (limit, is_exceeded) in [(0, false), (3, true), (4, false)] {
         let mut limited = w.service("web").spec().clone();
         task(&mut limited).placement.as_mut().unwrap().max_replicas = limit;
-        assert_eq!(skep_plan::validate::replica_limit_warning(&w.state, &limited).is_some(), is_exceeded, "{limit}");
+        assert_eq!(skep_admission::validate::replica_limit_warning(&w.state, &limited).is_some(), is_exceeded, "{limit}");
     }
     for replicas in [6, 2] {
         w.update("web", |spec| scale(spec, replicas));
@@ -117,7 +117,7 @@ fn a_full_network_keeps_tasks_waiting_with_the_reason() {
     // Six usable addresses: gateway, virtual address, four for tasks and the balancer.
     w.create_network("tiny-id", "tiny", "10.99.0.0/29");
     let for_container = |w: &Stepper| {
-        skep_plan::validate::free_address(
+        skep_admission::validate::free_address(
             &w.state,
             &w.state.network(skep_proto::id::NetworkId::new("tiny-id")).unwrap(),
         )

@@ -54,7 +54,7 @@ fn a_long_restart_delay_is_reported_and_ends_when_it_is_shortened() {
     for (seconds, waits) in [(7200, true), (1, false)] {
         w.update("web", |spec| task(spec).restart.get_or_insert_default().delay_ns = Some(seconds * SECOND));
         w.rest(3);
-        assert_eq!((w.ready("web").is_empty(), reports(&w, "its restart delay ends at")), (waits, waits));
+        assert_eq!((w.ready("web").is_empty(), reports(&w, "next restart at")), (waits, waits));
     }
 }
 

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use crate::fixtures::{Stepper, annotations, attach, constrain, container, published, spec, task};
 use prost::Message;
 use skep_plan::assignment::{Delta, NodeAssignments};
-use skep_plan::routing::report;
-use skep_plan::{assignment, validate};
+use skep_plan::assignment;
 use skep_proto::id::{NetworkId, NodeId, SecretId, ServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
 use skep_state::State;
+use skep_domain::routing::report;
+use skep_admission::validate;
 
 fn port(published: u32, target: u32, protocol: Protocol, mode: PublishMode) -> PortConfig {
     let (protocol, mode) = (protocol.into(), mode.into());
@@ -35,29 +36,29 @@ fn a_change_of_routes_names_a_router_that_does_not_get_it() {
     routed.annotations.as_mut().unwrap().set_stack("shop");
     let old = Service { id: "web".into(), spec: Some(routed.clone()), ..Service::default() };
     w.must(vec![Action::put(old.clone())]);
-    for (state, machine_answers, message, expected) in [
-        (NodeState::Ready, false, "", 0),
-        (NodeState::Disconnected, true, "", 1),
-        (NodeState::Disconnected, false, "", 1),
-        (NodeState::Down, false, "", 1),
-        (NodeState::Down, false, "left the swarm", 0),
+    for (state, machine_answers, cause, expected) in [
+        (NodeState::Ready, false, DownCause::Unspecified, 0),
+        (NodeState::Disconnected, true, DownCause::Unspecified, 1),
+        (NodeState::Disconnected, false, DownCause::Unspecified, 1),
+        (NodeState::Down, false, DownCause::Unspecified, 1),
+        (NodeState::Down, false, DownCause::Left, 0),
     ] {
         let mut node = w.state.node(NodeId::new("node0")).unwrap().as_ref().clone();
         node.status =
-            Some(NodeStatus { state: state.into(), machine_answers, message: message.into(), ..NodeStatus::default() });
+            Some(NodeStatus { state: state.into(), machine_answers, cause: cause.into(), ..NodeStatus::default() });
         w.must(vec![Action::put(node)]);
         let counts = [(&routed, None), (&plain, Some(&old)), (&plain, None)]
             .map(|(spec, old)| validate::route_warnings(&w.state, spec, old).len());
-        assert_eq!(counts, [expected, expected, 0], "{state:?} {message}");
+        assert_eq!(counts, [expected, expected, 0], "{state:?} {cause:?}");
         // The service has no task, and its routes are reported nevertheless.
         let (now, mut progress) = (UnixTime::from_ns(w.now), ServiceProgress::default());
         report::add_to_progress(&w.state, &old, w.inputs(), now, &mut progress);
         let warns = [
             !progress.routes_warning.is_empty(),
             report::removal_warning(&w.state, &old).is_some(),
-            skep_plan::stack::remove(&w.state, "shop", now).unwrap().1.warning.is_some(),
+            skep_stacks::stack::remove(&w.state, "shop", now).unwrap().1.warning.is_some(),
         ];
-        assert_eq!(warns, [expected == 1; 3], "{state:?} {message}");
+        assert_eq!(warns, [expected == 1; 3], "{state:?} {cause:?}");
     }
 }
 

@@ -2,9 +2,9 @@
 //! nothing.
 
 use skep_plan::assignment::{self, Scope};
-use skep_plan::conditions::count_tasks;
 use skep_proto::id::NetworkId;
 use skep_state::subnet::subnets_of;
+use skep_domain::services::counts::count_tasks;
 
 use super::*;
 

@@ -128,7 +128,7 @@ fn a_specification_without_any_node_stops_no_task() {
             assert_eq!((w.ready("web"), state(&w)), (before.clone(), Paused), "{what}");
             let named = unplaced(&w);
             assert_eq!(named.len() as u64, replicas, "{what}");
-            assert!(named[0].starts_with("web.1: keeps its former") && named[0].contains(reason), "{what}: {named:?}");
+            assert!(named[0].starts_with("web.1: not updated") && named[0].contains(reason), "{what}: {named:?}");
             w.update("web", |s| *s = wanted);
             w.rest(3);
             assert_eq!(w.ready("web"), before, "{what}");
@@ -188,7 +188,7 @@ fn one_node_does_not_block_the_update_of_a_global_service() {
     // What the service reserves at first, the fault and its repair; the number of ready tasks, and the reason.
     let table: [(i64, Event, Event, usize, &str); 4] = [
         (4, fill, |w| w.remove("other"), 2, "insufficient resources"),
-        (1, fill, |w| w.remove("other"), 3, "keeps its former specification"),
+        (1, fill, |w| w.remove("other"), 3, "not updated:"),
         (1, pause, resume, 3, "not available for new tasks"),
         (1, fail, repair, 2, "down"),
     ];

@@ -253,14 +253,7 @@ impl Containers {
 
     /// The directory that keeps the log of a task's container.
     async fn kept_log(&self, id: &str) -> Option<std::path::PathBuf> {
-        let record = self.0.runtime.inspect(id).await.ok()?;
-        let (_, task_id) = record.labels.iter().find(|(name, _)| name == spec::TASK_LABEL)?;
-        // The container of an earlier version has none yet.
-        record
-            .spec
-            .log
-            .keep
-            .or_else(|| self.0.runtime.kept_logs().of_task(&record.spec.resources.service, task_id))
+        self.0.runtime.inspect(id).await.ok()?.spec.log.keep
     }
 
     /// Removes the container of a task from the runtime, and keeps its log.

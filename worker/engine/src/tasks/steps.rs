@@ -101,11 +101,6 @@ impl TaskSteps for NodeSteps {
         };
         let stored = runtime.inspect(id).await.ok();
         let image_id = stored.as_ref().and_then(|stored| spec::label(&stored.labels, spec::IMAGE_LABEL));
-        if let (Some(id), Some(spec)) = (image_id, &task.container.container.spec) {
-            // Earlier versions started tasks by the digest alone. If this fails, the next task fetches its image.
-            let (store, id, name) = (Arc::clone(&containers.0.images), id.to_owned(), skep_proto::image::pinned(spec));
-            drop(tokio::task::spawn_blocking(move || store.pin(&id, &name)).await);
-        }
         // An image that was removed by force has left no record of its volumes and ports.
         let image = match image_id {
             Some(id) => containers.image(id).await.map(|image| image.config).unwrap_or_default(),

@@ -146,7 +146,7 @@ impl Runtime {
         let cgroups = Cgroups::detect()?;
         let labels = if config.selinux { Some(selinux::policy().map_err(Error::NoSeLinux)?) } else { None };
         let inner = Arc::new(Inner {
-            workloads: Workloads::new(cgroups.clone(), cgroup_parent.clone(), config.run_dir.clone(), config.reserve),
+            workloads: Workloads::new(cgroups.clone(), cgroup_parent.clone(), config.reserve),
             hits: Mutex::default(),
             new_hit: tokio::sync::Notify::new(),
             config,

@@ -5,7 +5,6 @@
 //! PARENT/workloads                            the machine without the reserve
 //!                 [/_stack.NAME]              a stack with a quota
 //!                 /_group.ID/CONTAINER        a service, or a single container
-//! PARENT/CONTAINER                            started by an earlier version
 //! ```
 //!
 //! The kernel enforces all limits, also without a daemon. The client adjusts them (see `cgroup_limit`). All calls
@@ -15,13 +14,12 @@ mod cgroup_limit;
 mod readings;
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::cgroup::{Cgroups, Error, SHIMS, WORKLOADS};
+use crate::cgroup::{Cgroups, Error, WORKLOADS};
 use crate::limits::{self, Setting};
 use crate::spec::{ContainerSpec, Resources};
 pub use cgroup_limit::Resource;
@@ -78,7 +76,6 @@ pub(crate) struct Workloads {
     parent: PathBuf,
     /// `PARENT/workloads`
     root: PathBuf,
-    run_dir: PathBuf,
     /// For each resource.
     sizes: [MachineShare; 2],
     /// By the id of a service.
@@ -96,7 +93,7 @@ pub(crate) struct Workloads {
 }
 
 impl Workloads {
-    pub(crate) fn new(cgroups: Cgroups, parent: PathBuf, run_dir: PathBuf, reserve: Reserve) -> Self {
+    pub(crate) fn new(cgroups: Cgroups, parent: PathBuf, reserve: Reserve) -> Self {
         let size = |resource: Resource, wanted: Option<u64>| {
             // The node may itself be a container.
             let limits = parent.ancestors().map(|above| cgroups.limit_of(resource, above));
@@ -109,7 +106,6 @@ impl Workloads {
             root: parent.join(WORKLOADS),
             cgroups,
             parent,
-            run_dir,
             stacks: Mutex::default(),
             has_new_stacks: AtomicBool::default(),
             reservations: Mutex::default(),
@@ -161,17 +157,13 @@ impl Workloads {
 
     /// The cgroups of all containers, also of those that no longer exist.
     pub(crate) fn containers(&self) -> Vec<PathBuf> {
-        let (mut found, mut unread) = (self.earlier_containers(), vec![self.root.clone()]);
+        let (mut found, mut unread) = (Vec::new(), vec![self.root.clone()]);
         while let Some(above) = unread.pop() {
             for path in self.cgroups.below(&above) {
                 if name(&path).starts_with('_') { unread.push(path) } else { found.push(path) }
             }
         }
         found
-    }
-
-    fn earlier_containers(&self) -> Vec<PathBuf> {
-        self.cgroups.below(&self.parent).into_iter().filter(|path| ![SHIMS, WORKLOADS].contains(&name(path))).collect()
     }
 
     /// Chooses the parent cgroup of a container that names none, and applies the rules of its stack.
@@ -224,10 +216,6 @@ impl Workloads {
         let _exclusive = self.last_free.lock();
         if let Some(group) = self.group_of(path) {
             self.set_weights(group, resources);
-        }
-        let own = [resources.memory_bytes.map(|_| Resource::Memory), resources.pids.map(|_| Resource::Processes)];
-        for resource in own.into_iter().flatten() {
-            let _ = fs::remove_file(self.marker(resource, path));
         }
     }
 
@@ -297,12 +285,9 @@ impl Workloads {
 
     /// `added`: a container whose cgroup limits are set also if nothing else has changed.
     fn set_cgroup_limits(&self, last_free: &mut [Option<u64>; 2], added: Option<&Path>) {
-        let is_earlier = |path: &&PathBuf| path.parent() == Some(&self.parent);
-        let earlier: Vec<PathBuf> = self.paths.lock().values().filter(is_earlier).cloned().collect();
         for resource in Resource::ALL {
             let MachineShare { size, spare } = self.sizes[resource as usize];
-            let outside: u64 = earlier.iter().map(|path| self.cgroups.used(resource, path)).sum();
-            let used = outside + self.cgroups.used(resource, &self.root);
+            let used = self.cgroups.used(resource, &self.root);
             // Shims, other programs and the other nodes of a lab may use more than the reserve.
             let available = resource.available().filter(|_| spare > 0);
             let capacity = available.map_or(size, |available| (used + available).saturating_sub(spare));
@@ -315,11 +300,10 @@ impl Workloads {
             } else if added.is_none() {
                 continue;
             }
-            let limit = (pool.capacity.max(used + pool.least_headroom()) - outside).min(size);
+            let limit = pool.capacity.max(used + pool.least_headroom()).min(size);
             self.write(&self.root, &[self.cgroups.limit_setting(resource, limit)]);
             let only = added.filter(|_| is_current);
-            let mut members = self.members(&self.root, only);
-            members.extend(earlier.iter().filter(|path| only.is_none() && self.adopt(resource, path)).cloned());
+            let members = self.members(&self.root, only);
             self.divide(pool, &members, &self.claims(resource), only);
         }
     }
@@ -384,18 +368,6 @@ impl Workloads {
 
     fn stack(&self, cgroup_name: &str) -> Option<StackLimits> {
         self.stacks.lock().values().find(|stack| component(STACK, &stack.name) == cgroup_name).cloned()
-    }
-
-    /// Whether the limit of an earlier version's container serves as its cgroup limit. A move into a group would
-    /// leave its memory behind.
-    fn adopt(&self, resource: Resource, path: &Path) -> bool {
-        let marker = self.marker(resource, path);
-        marker.exists() || (self.cgroups.limit_of(resource, path) == u64::MAX && fs::write(marker, "").is_ok())
-    }
-
-    /// The file that says that a container's limit is not its user's.
-    fn marker(&self, resource: Resource, path: &Path) -> PathBuf {
-        self.run_dir.join(name(path)).join(format!("{}-ceiling", resource.controller()))
     }
 
     /// The next round repeats a failed write, and `skep doctor` reports a missing controller.

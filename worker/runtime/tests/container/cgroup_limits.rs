@@ -103,18 +103,3 @@ async fn reserved_memory_is_kept_free_also_in_a_restricted_stack() -> Result<()>
     assert!(matches!(fixture.runtime.state("database").await?, State::Running { .. }));
     Ok(())
 }
-
-#[tokio::test]
-async fn containers_of_an_earlier_version_get_a_cgroup_limit_and_keep_their_own_limits() -> Result<()> {
-    let Some(fixture) = small_node().await? else { return Ok(()) };
-    let parent = &fixture.config.cgroup_parent;
-    for (id, memory_bytes) in [("unlimited", None), ("limited", Some(16 << 20))] {
-        let mut spec = fixture.spec(id, &["sleep", "1000"]);
-        (spec.resources.cgroup_parent, spec.resources.memory_bytes) = (parent.clone(), memory_bytes);
-        fixture.start(&spec).await?;
-    }
-    fixture.run(&fixture.spec("new", &["true"])).await?;
-    assert!(fixture.runtime.stats("unlimited").await?.memory_limit.is_some_and(|limit| limit < 80 << 20));
-    assert_eq!(fixture.runtime.stats("limited").await?.memory_limit, Some(16 << 20));
-    Ok(())
-}

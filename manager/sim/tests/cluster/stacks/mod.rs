@@ -13,11 +13,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost::Message;
-use skep_plan::stack::{self, Error};
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
+use skep_stacks::stack::{Error, self};
 
 use crate::fixtures::{Stepper, annotations, attach, container, spec, task};
 
@@ -107,7 +107,7 @@ impl Shop {
             self.w.settle();
         }
         if !prepared.commit.is_empty() {
-            skep_plan::access::admit(&self.w.state, request.rights.as_ref(), &mut prepared.commit)?;
+            skep_admission::access::admit(&self.w.state, request.rights.as_ref(), &mut prepared.commit)?;
             self.commit(prepared.commit);
         }
         Ok(prepared.answer)
