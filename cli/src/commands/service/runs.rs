@@ -95,7 +95,7 @@ mod tests {
         let found = json!({
             "Schedule": "0 3 * * *", "TimeZone": "Europe/Berlin", "NextRun": "2026-12-25T02:00:00Z",
             "Runs": [
-                run(0, "skipped", Some("2026-12-24T02:00:00Z"), 0, "the run before it had not ended"),
+                run(0, "skipped", Some("2026-12-24T02:00:00Z"), 0, "the previous run was still running"),
                 json!({ "Number": 8, "State": "running", "StartedAt": "2026-12-24T02:00:00Z" }),
                 run(7, "failed", Some("2026-07-23T01:00:00Z"), 1, "task: non-zero exit (1)"),
             ],
@@ -107,7 +107,7 @@ mod tests {
 
         RUN       DUE                   RESULT            EXIT CODE   TIME
         -         2026-12-24 03:00:00   skipped 3 times   -           -
-            the run before it had not ended
+            the previous run was still running
         8         on request            running           -           -
         7         2026-07-23 03:00:00   failed 3 times    1           1m5s
             task: non-zero exit (1)

@@ -209,9 +209,9 @@ fn confirm(answer: &DeployAnswer) -> Result<()> {
     if !prompt::is_interactive() {
         let plan = plan::text(answer, Detail::Objects, width());
         let message = format!(
-            "this deployment removes something or puts data at risk, and there is no terminal to ask on:\n{plan}"
+            "confirmation required, but there is no terminal: this deployment removes objects or puts data at risk:\n{plan}"
         );
-        bail!(Hinted::new(message.trim_end(), "--yes deploys it without a question"));
+        bail!(Hinted::new(message.trim_end(), "use --yes to deploy without confirmation"));
     }
     show(answer)?;
     let removed = answer.changes.iter().filter(|change| change.action == StackAction::Remove);
@@ -232,7 +232,7 @@ fn unanswered(stack: &str, error: skep_client::Error) -> anyhow::Error {
     }
     let hint = format!("\"skep stack history {stack}\" shows it; the same command can be repeated");
     anyhow::Error::new(error)
-        .context(Hinted::new("it is not known whether the managers have stored the revision", hint))
+        .context(Hinted::new("result unknown: the managers did not confirm the revision", hint))
 }
 
 fn show(answer: &DeployAnswer) -> Result<()> {
@@ -249,7 +249,7 @@ async fn follow(client: &Client, stack: &str, answer: &DeployAnswer, detach: boo
         DeployDecision::Unchanged => {
             let problems = &answer.problems;
             ensure!(problems.is_empty(), watch::with_problems(stack, &format!("stack {stack} is unchanged"), problems));
-            line(format!("Stack {stack} is unchanged: it has revision {revision}"))?;
+            line(format!("Stack {stack} is unchanged (revision {revision})"))?;
             return watch::print_urls(client, stack).await;
         }
         DeployDecision::InProgress => line(format!("Revision {revision} of stack {stack} is already being deployed"))?,

@@ -27,7 +27,7 @@ pub(super) enum Detail {
 pub(super) fn text(plan: &DeployAnswer, detail: Detail, width: usize) -> String {
     let mut text = String::new();
     if let Some(target) = &plan.restores {
-        let line = format!("The stack returns to revision {}  {}", target.revision, origin(target));
+        let line = format!("The stack rolls back to revision {}  {}", target.revision, origin(target));
         text.push_str(&format!("{}\n", changes::wrap(&line, width, "    ")));
     }
     for change in &plan.changes {
@@ -39,8 +39,8 @@ pub(super) fn text(plan: &DeployAnswer, detail: Detail, width: usize) -> String 
     }
     match plan.unchanged {
         0 => {}
-        1 => text.push_str("= 1 object stays as it is\n"),
-        unchanged => text.push_str(&format!("= {unchanged} objects stay as they are\n")),
+        1 => text.push_str("= 1 object unchanged\n"),
+        unchanged => text.push_str(&format!("= {unchanged} objects unchanged\n")),
     }
     for note in &plan.notes {
         text.push_str(&format!("{}\n", changes::wrap(&format!("{} {note}", Tone::Warning.paint("!")), width, "  ")));
@@ -76,7 +76,7 @@ fn values(change: &StackChange) -> Vec<Difference> {
     }
     let found = revisions::of_change(change);
     if found.is_empty() && change.before != change.after {
-        return vec![added("Settings", "the same values in another order, which has an effect".to_owned())];
+        return vec![added("Settings", "same values, but their order changed".to_owned())];
     }
     found
 }
@@ -163,7 +163,7 @@ mod tests {
         let (commit, note) = (format!("{}-dirty", "a".repeat(40)), "Faster checkout".to_owned());
         let restores = Some(RevisionDetails { revision: 4, commit, note, ..RevisionDetails::default() });
         let shown = text(&DeployAnswer { restores, ..DeployAnswer::default() }, Detail::Objects, usize::MAX);
-        assert!(shown.starts_with("The stack returns to revision 4 "), "{shown}");
+        assert!(shown.starts_with("The stack rolls back to revision 4 "), "{shown}");
         assert!(shown.ends_with("  commit aaaaaaaaaaaa-dirty  Faster checkout\n"), "{shown}");
     }
 

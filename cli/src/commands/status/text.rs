@@ -25,7 +25,7 @@ pub(super) fn report(report: &HealthReport, width: usize, all: bool) -> String {
     }
     text += &conditions(report, width, all);
     if !report.current {
-        text += &changes::wrap("All else is the last state that this manager knows; it may have changed.", width, "");
+        text += &changes::wrap("The rest is this manager's last known state, and may be out of date.", width, "");
         text.push('\n');
     }
     for (service, tasks) in report.selected.iter().flat_map(|selected| &selected.tasks) {
@@ -46,12 +46,12 @@ pub(super) fn report(report: &HealthReport, width: usize, all: bool) -> String {
 fn totals(totals: &SwarmTotals, is_current: bool) -> String {
     let SwarmTotals { nodes, managers, services, running_tasks } = *totals;
     format!(
-        "{}{}, {managers} of them managers; {}; {} {}\n",
+        "{}{} ({}), {}, {}\n",
         if is_current { "" } else { "last known: " },
         human::count(nodes, "node"),
+        human::count(managers, "manager"),
         human::count(services, "service"),
-        human::count(running_tasks, "task"),
-        if running_tasks == 1 { "runs" } else { "run" },
+        human::count(running_tasks, "running task"),
     )
 }
 
@@ -124,23 +124,23 @@ mod tests {
 
     #[test]
     fn effects_are_below_their_cause_and_lines_fit_on_the_terminal() {
-        let long = "service shop_db is failed: 0 of 1 tasks run; task shop_db.1 has failed on n2, and is started again";
+        let long = "shop_db is down (0/1 running): shop_db.1 failed on n2, restarting: no space left on device";
         let mut conditions = vec![
             condition("node n2 has a full disk", "skep system df --filter node=n2", None),
             condition(long, "skep service failures shop_db", Some(0)),
-            condition("stack shop is half deployed", "", Some(1)),
+            condition("stack shop is partly deployed", "", Some(1)),
         ];
         conditions
             .extend(["a", "b", "c", "d", "e"].map(|name| condition(&format!("service {name} may fail"), "", Some(0))));
         conditions.push(condition("node n3 is drained", "", None));
         let expected = "\
-3 nodes, 1 of them managers; 7 services; 1 task runs
+3 nodes (1 manager), 7 services, 1 running task
 - node n2 has a full disk
     skep system df --filter node=n2
-  - service shop_db is failed: 0 of 1 tasks run; task shop_db.1 has failed on
-    n2, and is started again
+  - shop_db is down (0/1 running): shop_db.1 failed on n2, restarting: no space
+    left on device
       skep service failures shop_db
-    - stack shop is half deployed
+    - stack shop is partly deployed
   - service a may fail
   - service b may fail
   - service c may fail
@@ -160,9 +160,9 @@ and 2 more: skep status --all
 
     #[test]
     fn only_a_current_report_without_conditions_is_healthy() {
-        assert!(report(&with(Vec::new()), 80, false).ends_with("1 task runs\neverything is healthy\n"));
+        assert!(report(&with(Vec::new()), 80, false).ends_with("1 running task\neverything is healthy\n"));
         let old = HealthReport { current: false, ..with(vec![condition("this manager has no quorum", "", None)]) };
         let text = report(&old, 80, false);
-        assert!(text.starts_with("last known: 3 nodes") && text.ends_with("it may have changed.\n"), "{text}");
+        assert!(text.starts_with("last known: 3 nodes") && text.ends_with("may be out of date.\n"), "{text}");
     }
 }

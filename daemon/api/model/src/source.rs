@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::stack::{DeploymentResult, RevisionDetails};
+
 /// Which files a stack follows, and how.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
@@ -83,16 +85,33 @@ impl SourceDetails {
         if branch.is_empty() { url.clone() } else { format!("{url}#{branch}") }
     }
 
-    /// A few words about the newest commit.
-    pub fn summary(&self) -> String {
+    /// What became of the newest commit. `revisions`: those of the stack, or only the newest one.
+    pub fn summary(&self, revisions: &[RevisionDetails]) -> String {
         let state = match self.revision {
-            Some(revision) => format!("has the content of revision {revision}"),
-            None if self.paused => "waits".to_owned(),
-            None if self.refusal.is_empty() => "is being read".to_owned(),
-            None => "is refused".to_owned(),
+            Some(revision) => outcome(revision, revisions),
+            None if self.paused => "is pending".to_owned(),
+            None if self.refusal.is_empty() => "is being prepared".to_owned(),
+            None => "was not deployed".to_owned(),
         };
-        format!("{}newest commit {:.12} {state}", if self.paused { "paused; " } else { "" }, self.commit)
+        format!("{}commit {:.7} {state}", if self.paused { "paused; " } else { "" }, self.commit)
     }
+}
+
+/// How the deployment of a commit ended.
+fn outcome(number: u64, revisions: &[RevisionDetails]) -> String {
+    let own = revisions.iter().find(|revision| revision.revision == number).map(|revision| revision.result);
+    let rollback = revisions.iter().find(|revision| revision.undoes == Some(number));
+    let is_rolled_back = rollback.is_some_and(|rollback| rollback.result == DeploymentResult::Deployed);
+    let result = own.or(rollback.map(|_| if is_rolled_back { DeploymentResult::RolledBack } else { DeploymentResult::Failed }));
+    let words = match result {
+        Some(DeploymentResult::Deploying) => "is being deployed",
+        Some(DeploymentResult::Deployed) => "was deployed",
+        Some(DeploymentResult::Failed) => "failed to deploy",
+        Some(DeploymentResult::RolledBack) => "failed to deploy and was rolled back",
+        Some(DeploymentResult::Replaced) => "was superseded",
+        None => "was processed",
+    };
+    format!("{words} (revision {number})")
 }
 
 /// What a Git sync service has to do after a poll. It has no `Debug`, because variables are often passwords.
@@ -129,4 +148,20 @@ pub struct GitSyncRefusal {
     pub cause: String,
     /// The files alone are the cause, so a repetition would fail too.
     pub is_final: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_summary_says_that_a_commit_was_rolled_back() {
+        let source = SourceDetails { commit: "40de7a66d158".into(), revision: Some(48), ..SourceDetails::default() };
+        let revision = |revision, result, undoes| RevisionDetails { revision, result, undoes, ..Default::default() };
+        let revisions =
+            [revision(49, DeploymentResult::Deployed, Some(48)), revision(48, DeploymentResult::RolledBack, None)];
+        for known in [&revisions[..], &revisions[..1]] {
+            assert_eq!(source.summary(known), "commit 40de7a6 failed to deploy and was rolled back (revision 48)");
+        }
+    }
 }

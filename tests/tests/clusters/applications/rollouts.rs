@@ -17,16 +17,16 @@ fn tasks_without_a_node_are_named_and_an_empty_node_gets_tasks() -> Result<()> {
         Ok(tasks.filter(|task| task.state.starts_with("Running")).map(|task| task.id).collect())
     };
     let create = "service create --update-monitor 100ms";
-    let incomplete = ["service web is incomplete: 2 of 3 tasks", "  web.", "max replicas per node"];
+    let incomplete = ["service web is incomplete: 2/3 tasks", "  web.", "max replicas per node"];
     fails_with(&format!("{create} --name web --replicas 3 --replicas-max-per-node 1 whoami"), &incomplete)?;
     let first = running("web")?;
     fails_with("service update --env-add A=1 web", &incomplete)?;
     let second = running("web")?;
     ensure!(second.len() == 2 && second.iter().all(|task| !first.contains(task)), "{first:?} became {second:?}");
-    fails_with("service scale web=4", &["2 of 4 tasks"])?;
+    fails_with("service scale web=4", &["2/4 tasks"])?;
     skep("service scale web=2")?;
     for mistake in ["--reserve-memory 9000G", "--constraint-add node.labels.zone==typo"] {
-        fails_with(&format!("service update {mistake} web"), &["0 of 2 tasks", "keeps its former specification"])?;
+        fails_with(&format!("service update {mistake} web"), &["0/2 tasks", "not updated:"])?;
         ensure!(running("web")? == second, "{mistake} has stopped a task");
         skep("service rollback web")?;
     }

@@ -557,7 +557,7 @@ async fn a_task_is_ready_when_it_accepts_connections_or_its_time_is_over() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(!unready(&world), "it gets traffic in any case");
     let error = |world: &World| world.statuses.get("t").map(|status| status.error.clone()).unwrap_or_default();
-    assert!(error(&world).contains("accepts no connections"));
+    assert!(error(&world).contains("not accepting connections"));
     world.steps.deaf.store(false, Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(error(&world), "", "it has only started slowly");

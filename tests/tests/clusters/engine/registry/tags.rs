@@ -124,14 +124,14 @@ fn services_follow_their_tag_skip_a_bad_image_and_obey_the_registry() -> Result<
 
     let second = publish("sleep 902")?;
     have(&[&first, &second])?;
-    status_says(&format!("service shop_slow gets the new image {second:.19}"))?;
+    status_says(&format!("shop_slow will be updated to image {second:.19}"))?;
     skep("stack wait shop")?;
     ensure!(skep("stack history shop")?.contains("new image"));
 
     let bad = publish("false")?;
     have(&[&first, &second, &bad, &second])?;
     status_says("stack shop was rolled back")?;
-    status_says("service solo was rolled back")?;
+    status_says("solo was rolled back")?;
     // Neither the leader nor a deployment of the file tries the image again, or shortens the delay.
     skep(&deploy)?;
     more_polls()?;
