@@ -19,7 +19,7 @@
 //! 5. It repeats what fails at a canary, and queues requests while a service has no task
 //!    (`router/src/tasks/send.rs`). Services and tasks that fail (`router/src/tasks/evidence.rs`) become facts of its
 //!    node.
-//! 6. `manager/domain/src/routing/report.rs` tells lists, conditions and deployments whether a route works.
+//! 6. `manager/domain/src/routing/report.rs` tells lists, conditions and deployments whether a route is healthy.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Answers whether a task works. Rollouts, deployments and clients read this answer.
+//! Decides whether a task is healthy. Rollouts, deployments and clients read this answer.
 //!
 //! A task *serves* from the report that it is ready. It is *verified* when it has served for the monitoring period, and
 //! its node has sent a heartbeat after that: a node that has just died reports no failure. The result is stored, so it
@@ -43,7 +43,7 @@ pub enum Verification {
     Starting(Option<UnixTime>),
     /// It is ready, but not for long enough.
     Serving,
-    /// Its specification works. A later end does not change that.
+    /// Its specification is good. A later end does not change that.
     Verified,
     /// It has failed at this time, before it was verified.
     Failed(VerificationFailure, UnixTime),

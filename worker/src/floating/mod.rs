@@ -1,4 +1,4 @@
-//! Takes the floating IP of the swarm, and keeps it while this node's router works and a majority of the voters
+//! Takes the floating IP of the swarm, and keeps it while this node's router is healthy and a majority of the voters
 //! agrees. No manager takes part: they only choose the voters. [`skep_net_plan::lease`] has the rules.
 
 mod hook;
