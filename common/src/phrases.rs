@@ -112,6 +112,6 @@ mod tests {
         ] {
             assert_eq!((problem.message(details).as_str(), NodeProblem::of_message(stored)), (stored, Some(problem)));
         }
-        assert_eq!(NodeProblem::of_message("its daemon does not run"), None);
+        assert_eq!(NodeProblem::of_message("its daemon is not running"), None);
     }
 }

@@ -26,9 +26,9 @@ const MAX_ERROR_CHARS: usize = 500;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("the connection to the source has failed: {0}")]
+    #[error("the connection to the source failed: {0}")]
     Connection(String),
-    #[error("the source has refused: {0}")]
+    #[error("the source refused: {0}")]
     Refused(String),
     #[error("its daemon was restarted")]
     Restarted,

@@ -156,7 +156,7 @@ async fn renew(client: &Client, host: &HostName) -> Result<()> {
             ));
         }
     }
-    bail!(Hinted::new(format!("the order for {host} has not ended yet"), "\"skep route ls\" shows its result"))
+    bail!(Hinted::new(format!("the order for {host} is still in progress"), "\"skep route ls\" shows its result"))
 }
 
 async fn settings(client: &Client, flags: SettingsFlags) -> Result<()> {
@@ -199,7 +199,8 @@ fn show(settings: RouteSettings) -> Result<()> {
     let word =
         |is_set: Option<bool>, set: &str, unset: &str| Some(if is_set == Some(true) { set } else { unset }.to_owned());
     let node = settings.floating_node.as_deref().filter(|node| !node.is_empty()).unwrap_or("no node yet");
-    let floating = settings.floating_ip.filter(|address| !address.is_empty()).map(|address| format!("{address}, on {node}"));
+    let floating =
+        settings.floating_ip.filter(|address| !address.is_empty()).map(|address| format!("{address}, on {node}"));
     let lines = [
         ("ACME directory:", settings.acme_directory),
         ("ACME email:", settings.acme_email),

@@ -137,7 +137,8 @@ fn render(app: &mut App, (width, height): (u16, u16), now: Instant, has_colors: 
 
 fn screen(app: &mut App, size: (u16, u16), now: Instant) -> Result<String> {
     let buffer = render(app, size, now, true)?;
-    let lines = buffer.content.chunks(size.0.into()).map(|line| line.iter().map(|cell| cell.symbol()).collect::<String>());
+    let lines =
+        buffer.content.chunks(size.0.into()).map(|line| line.iter().map(|cell| cell.symbol()).collect::<String>());
     Ok(lines.map(|line| format!("|{}\n", line.trim_end())).collect())
 }
 
@@ -239,12 +240,13 @@ fn screens_of_a_worker_without_history() -> Result {
 fn only_a_current_report_is_called_healthy() -> Result {
     let report = |current| {
         let totals = json!({"Nodes": 3, "Services": 1, "RunningTasks": 2});
-        from_value(json!({"Healthy": true, "Current": current, "Totals": totals})).map(|report| Update::Health(Ok(report)))
+        from_value(json!({"Healthy": true, "Current": current, "Totals": totals}))
+            .map(|report| Update::Health(Ok(report)))
     };
     let now = Instant::now();
     for (update, expected) in [
         (Update::Role(Ok(NodeRole::Manager)), "● healthy  3 nodes, 1 service, 2 tasks"),
-        (report(false)?, "▲ health unknown  the managers have not confirmed the state"),
+        (report(false)?, "▲ health unknown  the managers did not confirm the state"),
         (Update::Health(Err(refusal("refused"))), "▲ health unknown  refused"),
         (Update::Role(Err(refusal("closed"))), "✗ no connection  the list is 42 seconds old  trying again"),
         (Update::Usage(Err(refusal("closed"))), "● healthy  the list is 42 seconds old  3 nodes, 1 service, 2 tasks"),

@@ -40,7 +40,7 @@ pub(super) struct File {
     balancer: Option<String>,
     manage_firewall: Option<bool>,
     keep_secrets: Option<bool>,
-    #[serde(rename = "floating-address-hook")]
+    #[serde(alias = "floating-address-hook")]
     floating_ip_hook: Option<PathBuf>,
     default_address_pools: Option<Vec<PoolEntry>>,
     default_network_opts: Option<BTreeMap<String, String>>,

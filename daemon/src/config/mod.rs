@@ -213,7 +213,7 @@ impl Config {
             ("balancer", self.balancing != other.balancing),
             ("manage-firewall", self.manage_firewall != other.manage_firewall),
             ("keep-secrets", self.keep_secrets != other.keep_secrets),
-            ("floating-address-hook", self.floating_ip_hook != other.floating_ip_hook),
+            ("floating-ip-hook", self.floating_ip_hook != other.floating_ip_hook),
             ("default-address-pools", self.networks.pools != other.networks.pools),
             ("default-network-opts", self.networks.options != other.networks.options),
             ("bip", self.networks.default_gateway != other.networks.default_gateway),

@@ -9,9 +9,9 @@
 //! A node that received a certificate but never connected is removed, because its join was interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use std::net::{IpAddr, SocketAddr};
 
 use imbl::ordmap::DiffItem;
 use skep_common::phrases::NodeProblem;
@@ -255,7 +255,7 @@ fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, t
         }
         NodeCondition::Disconnected => {
             let after = timeouts.disconnected.as_secs();
-            let message = format!("its daemon does not run; its tasks run on, and are replaced after {after} s");
+            let message = format!("its daemon is not running; its tasks keep running and will be replaced after {after} s");
             (NodeState::Disconnected, message, true)
         }
         NodeCondition::Down(cause) => (NodeState::Down, explanation(cause).to_owned(), machine_answers(node)),
@@ -286,7 +286,7 @@ fn end_attachments(draft: &mut Draft<'_>, node: &Node) -> Option<Duration> {
     for service in attachments {
         for task in view.tasks_of_service(service.id()) {
             // The state removes only ended tasks, because their addresses become free.
-            let status = draft.status(TaskState::Orphaned, "its node has been down for too long");
+            let status = draft.status(TaskState::Orphaned, "its node was down for too long");
             draft.change_task(TaskChange { id: task.id.clone(), status: Some(status), ..TaskChange::default() });
             draft.remove(task.id());
         }
@@ -359,8 +359,8 @@ fn explanation(cause: DownCause) -> &'static str {
     match cause {
         DownCause::Unspecified | DownCause::CertificateExpired | DownCause::ClockDiffers => "",
         DownCause::Silence => "heartbeat failure",
-        DownCause::DaemonStopped => "its daemon does not run",
-        DownCause::NeverConnected => "has a certificate and never connected",
+        DownCause::DaemonStopped => "its daemon is not running",
+        DownCause::NeverConnected => "joined the swarm but never connected",
         DownCause::Left => "left the swarm",
         DownCause::OtherSwarm => {
             "it is still a manager of the swarm that this one has replaced; run \"skep swarm follow\" on it"

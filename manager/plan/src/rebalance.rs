@@ -10,17 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
+use skep_domain::rollout::Rollout;
+use skep_domain::round::dirty::{DirtyObjects, affects_tasks};
+use skep_domain::round::draft::{Draft, PROVISIONAL};
+use skep_domain::round::timers::ServiceTimers;
+use skep_domain::services::slots::is_live;
+use skep_domain::services::target::is_current;
+use skep_domain::{defaults, verification};
 use skep_proto::id::TaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Node, Relocation, Service, ServiceRelocations, Task, TaskState, service_spec::Mode};
 use skep_state::State;
-use skep_domain::round::dirty::{DirtyObjects, affects_tasks};
-use skep_domain::services::target::is_current;
-use skep_domain::services::slots::is_live;
-use skep_domain::round::draft::{Draft, PROVISIONAL};
-use skep_domain::round::timers::ServiceTimers;
-use skep_domain::rollout::Rollout;
-use skep_domain::{defaults, verification};
 
 use crate::schedule;
 
@@ -37,7 +37,7 @@ const MAX_RELOCATING: usize = 1000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     /// The service is global, or a job.
-    #[error("only replicated services can be spread again")]
+    #[error("only replicated services can be rebalanced")]
     NotReplicated,
     /// A successor on another node would have empty volumes.
     #[error("its tasks have volumes on their nodes")]
@@ -55,10 +55,10 @@ pub enum Obstacle {
     #[error("its tasks publish ports of their nodes")]
     HostPorts,
     /// A task is missing, not ready or outdated.
-    #[error("not all of its tasks run")]
+    #[error("not all of its tasks are running")]
     NotConverged,
     /// The request has reached its limit.
-    #[error("too many services move at once; repeat this when they have moved")]
+    #[error("too many services are being rebalanced; try again when they finish")]
     TooManyServices,
 }
 

@@ -2,14 +2,14 @@
 //! `NOT_FOUND`, `ALREADY_EXISTS` a name or port in use, `ABORTED` an old version, `FAILED_PRECONDITION` an object in
 //! use, `UNAVAILABLE` no leader or no quorum, `DEADLINE_EXCEEDED` unknown whether the change was committed.
 
+use skep_admission::access::Denial;
+use skep_admission::access::tokens::AccessError;
+use skep_admission::validate;
 use skep_common::phrases::OUT_OF_SEQUENCE;
 use skep_common::{Hinted, error_chain};
 use skep_proto::v1::{Meta, ObjectKind, RefusalReason};
 use skep_state::FindError;
 use tonic::{Code, Status};
-use skep_admission::access::tokens::AccessError;
-use skep_admission::access::Denial;
-use skep_admission::validate;
 
 use super::is_connection_lost;
 use crate::{raft, store};
@@ -44,7 +44,7 @@ pub(super) fn in_doubt(last: Status) -> Status {
     if !is_inconclusive || last.metadata().contains_key(DOUBT_KEY) {
         return last;
     }
-    let reason = if is_leaderless(&last) { last.message() } else { "the managers have not confirmed the change" };
+    let reason = if is_leaderless(&last) { last.message() } else { "the managers did not confirm the change" };
     let mut metadata = last.metadata().clone();
     metadata.insert(DOUBT_KEY, tonic::metadata::MetadataValue::from_static("1"));
     let message = format!("{reason}; the change may still take effect, so check this before repeating it");

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
+use skep_health::conditions::{self, Consensus, Observations};
 use skep_proto::id::ServiceFailuresId;
 use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{GetRequest, HealthReport, HealthRequest, ListNodesRequest, Node, ObjectKind, ServiceFailures};
 use skep_state::FindError;
 use tonic::{Request, Status};
-use skep_health::conditions::{Consensus, Observations, self};
 
 use super::{Control, InProcess, errors};
 use crate::raft;
@@ -28,7 +28,7 @@ pub(crate) async fn get(control: &Control, request: HealthRequest) -> Result<Hea
         "" => Ok(conditions::of_swarm(&state, &observed)),
         reference => conditions::of_object(&state, &observed, reference).map_err(|error| match error {
             FindError::NotFound => {
-                Status::not_found(format!("no node, service, stack or volume is called {reference}"))
+                Status::not_found(format!("no such node, service, stack or volume: {reference}"))
             }
             FindError::Ambiguous { .. } if state.find_node(reference) == Err(error.clone()) => {
                 errors::find(ObjectKind::Node, reference, &error)

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_admission::validate;
 use skep_common::Hinted;
+use skep_domain::nodes::NO_HEARTBEAT_YET;
 use skep_proto::id::NodeId;
 use skep_proto::v1::{
     Action, Empty, GetRequest, ListNodesRequest, ListNodesResponse, Node, NodeRemark, NodeState, ObjectKind,
@@ -11,8 +13,6 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 use tonic::{Code, Status};
-use skep_domain::nodes::NO_HEARTBEAT_YET;
-use skep_admission::validate;
 
 use super::{Call, Control, MAX_ATTEMPTS, departure, errors};
 use crate::raft;
@@ -118,7 +118,7 @@ impl Control {
         let plan = |state: &State| match state.node(id) {
             None => Ok((Vec::new(), Empty {})),
             Some(node) if node.manager.is_none() => Ok((removal(state, &node), Empty {})),
-            Some(_) => Err(Status::unavailable(format!("node {id} has just become a manager; it may try again"))),
+            Some(_) => Err(Status::unavailable(format!("node {id} just became a manager; it may try again"))),
         };
         let call = self.begin(skep_proto::id::new()).await?;
         self.change_current(&call, plan).await.map(|_| ())

@@ -6,9 +6,12 @@ use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_health::outbox::{self, DeliveryFailure};
-use skep_proto::time::UnixTime;
 use skep_proto::id::NotificationTargetId;
-use skep_proto::v1::{Action, Condition, Empty, GetRequest, Notification, NotificationTarget, NotificationTargetView, NotificationTargetViews};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{
+    Action, Condition, Empty, GetRequest, Notification, NotificationTarget, NotificationTargetView,
+    NotificationTargetViews,
+};
 use skep_state::State;
 use tonic::Status;
 
@@ -53,7 +56,7 @@ pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) 
 pub(super) async fn test(control: &Control, request: GetRequest) -> Result<Empty, Status> {
     let target = find(&control.current().await?.state, &request.reference)?;
     send_test(control, &target).await.map_err(|failure| {
-        let message = format!("target {} has not accepted the message: {}", target.id, failure.error);
+        let message = format!("target {} did not accept the message: {}", target.id, failure.error);
         Status::failed_precondition(Hinted::new(message, "check its address and type, and that managers can reach it"))
     })?;
     Ok(Empty {})
@@ -76,7 +79,11 @@ async fn send_test(control: &Control, target: &NotificationTarget) -> Result<(),
     Ok(())
 }
 
-pub(crate) async fn send(control: &Control, target: &NotificationTarget, message: &Notification) -> Result<(), DeliveryFailure> {
+pub(crate) async fn send(
+    control: &Control,
+    target: &NotificationTarget,
+    message: &Notification,
+) -> Result<(), DeliveryFailure> {
     let state = control.store.view().state;
     let own = state.managers().find(|node| node.raft_id() == Some(control.raft.id()));
     let payload = format::payload(target.format(), message, own.map_or("a manager", |node| node.name()));

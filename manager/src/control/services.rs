@@ -2,6 +2,9 @@
 
 use std::time::Instant;
 
+use skep_admission::validate;
+use skep_domain::one_off;
+use skep_domain::services::counts::{TaskCounts, count_tasks};
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{
     Action, CreateOneOffRequest, CreateServiceRequest, CreateServiceResponse, Empty, GetRequest, ListServicesRequest,
@@ -11,9 +14,6 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 use tonic::Status;
-use skep_domain::services::counts::{TaskCounts, count_tasks};
-use skep_domain::one_off;
-use skep_admission::validate;
 
 use super::{Call, Control, errors};
 
@@ -44,8 +44,10 @@ pub(super) async fn create_one_off(
 /// Stores the job of a one-off task again. Its lease counts from its last change.
 pub(super) async fn renew_one_off(control: &Control, call: &Call, request: GetRequest) -> Result<Empty, Status> {
     let plan = |state: &State| {
-        let job = state.service(ServiceId::new(&request.reference)).filter(|service| service.one_off().is_some() && !service.removing);
-        let job = job.ok_or_else(|| Status::not_found("the one-off task has ended"))?;
+        let job = state
+            .service(ServiceId::new(&request.reference))
+            .filter(|service| service.one_off().is_some() && !service.removing);
+        let job = job.ok_or_else(|| Status::not_found("the one-off task exited"))?;
         Ok((vec![Action::put(job.as_ref().clone())], Empty {}))
     };
     control.change_current(call, plan).await
@@ -105,7 +107,7 @@ pub(super) async fn update(
 /// The settings without an effect, and why tasks would wait for their data or not see it.
 fn warnings(state: &State, spec: &validate::Valid<ServiceSpec>) -> Vec<String> {
     let found = skep_domain::volumes::check(state, &[&**spec]);
-    let waits = found.refusals.into_iter().map(|refusal| format!("the tasks wait: {}", refusal.text));
+    let waits = found.refusals.into_iter().map(|refusal| format!("tasks are pending: {}", refusal.text));
     let of_data = waits.chain(found.warnings.into_iter().map(|warning| warning.text));
     let of_data = of_data.map(|text| format!("TaskTemplate.ContainerSpec.Mounts: {text}"));
     let old = state.service_named(&spec.annotations().name).map(|old| &**old);
@@ -120,7 +122,7 @@ fn use_current_versions(state: &State, spec: &mut ServiceSpec) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut warn = |kind: &str, name: &str| {
         warnings.push(format!(
-            "the {kind} {name} has other content by now: the service gets the current one, because the former one was removed"
+            "the {kind} {name} was updated and its previous version was removed, so the service gets the current content"
         ));
     };
     for container in spec.task.iter_mut().flat_map(|task| &mut task.container) {

@@ -4,13 +4,12 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use skep_admission::membership::address_refusal;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{
-    Action, Availability, Cluster, Node, NodeChange, NodeDescription, NodeSpec, NodeState,
-    NodeStatus, Role,
+    Action, Availability, Cluster, Node, NodeChange, NodeDescription, NodeSpec, NodeState, NodeStatus, Role,
 };
 use tonic::Status;
-use skep_admission::membership::address_refusal;
 
 use crate::ca::{NewNode, NodeRegistry, Reason};
 use crate::control::{Control, raft_error};
@@ -76,7 +75,7 @@ impl NodeRegistry for ReplicatedRegistry {
             }),
             status: Some(NodeStatus {
                 state: NodeState::Unknown.into(),
-                message: "the node has a certificate and has not connected yet".to_owned(),
+                message: "the node has a certificate and is not connected yet".to_owned(),
                 address: new.address.map(|a| a.ip().to_string()).unwrap_or_default(),
                 ..NodeStatus::default()
             }),

@@ -12,10 +12,10 @@
 
 mod attributes;
 mod blocks;
+mod fingerprint;
 mod receive;
 mod send;
 mod snapshot;
-mod fingerprint;
 #[cfg(test)]
 mod tests;
 mod walk;
@@ -51,7 +51,7 @@ pub enum Error {
     #[error("the copy can't be written: {0}")]
     Write(#[from] io::Error),
     /// The copy does not have the entries and lengths that the sender has counted.
-    #[error("its copy is not complete: another process has changed {} during the move", .0.display())]
+    #[error("its copy is not complete: another process changed {} during the move", .0.display())]
     Tampered(PathBuf),
     /// A message that no sender writes.
     #[error("the other node sent an invalid {0}")]

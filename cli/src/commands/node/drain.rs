@@ -161,7 +161,9 @@ fn awaited_job(task: &str) -> String {
 fn reason_to_stay(task: &Task, all: &[Task]) -> String {
     let name = task.name.rsplit_once('.').map_or(task.name.as_str(), |(slot, _)| slot);
     let is_wanted = |task: &Task| matches!(task.desired_state, TaskState::READY | TaskState::RUNNING);
-    let in_slot = all.iter().filter(|other| other.service_id == task.service_id && other.slot == task.slot && other.id != task.id);
+    let in_slot = all
+        .iter()
+        .filter(|other| other.service_id == task.service_id && other.slot == task.slot && other.id != task.id);
     let failed = in_slot.clone().filter(|other| other.created_at > task.created_at && !other.status.err.is_empty());
     match (in_slot.clone().find(|other| is_wanted(other)), failed.max_by_key(|other| other.created_at.clone())) {
         _ if !is_wanted(task) || task.slot == 0 => format!("{name} is stopping"),
@@ -230,7 +232,7 @@ async fn wait_until_empty(client: &Client, node: &str, left_down: &[String]) -> 
             && tasks.iter().all(|task| task.desired_state == TaskState::RUNNING && is_stranded(&task.name))
         {
             let message = format!(
-                "tasks with the update order start-first go on running on node {node}: no other node suits them"
+                "tasks with the update order start-first go on running on node {node}: no other node can run them"
             );
             bail!(Hinted::new(message, "make room for them, or scale their services down; the drain continues"));
         }

@@ -60,7 +60,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<ExitCode> {
     });
     let code = tokio::select! {
         biased;
-        ended = process::run(client, &container, config) => ended?.context("you have detached, which ends the command")?,
+        ended = process::run(client, &container, config) => ended?.context("detached, which stops the command")?,
         error = &mut lost => return Err(error.context("the command was interrupted, and may run for another minute")),
     };
     if code == ExitCode::from(EXIT_KILLED)
@@ -88,7 +88,7 @@ async fn started(task: &mut Messages<OneOffStatus>) -> Result<String> {
 
 /// The next status of a task that has not ended.
 async fn next(task: &mut Messages<OneOffStatus>) -> Result<OneOffStatus> {
-    let status = task.next().await.context("the manager has stopped")??;
+    let status = task.next().await.context("the manager stopped")??;
     if !status.error.is_empty() {
         bail!(status.error);
     }

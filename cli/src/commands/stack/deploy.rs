@@ -114,7 +114,7 @@ pub(crate) struct RollbackFlags {
     /// The revision to return to (default: the last good one before the current one)
     #[arg(long, value_name = "REVISION")]
     to: Option<u64>,
-    /// Do not ask before a service leaves its data
+    /// Do not ask before a service loses access to its data
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -217,7 +217,7 @@ fn confirm(answer: &DeployAnswer) -> Result<()> {
     let removed = answer.changes.iter().filter(|change| change.action == StackAction::Remove);
     let removed: Vec<String> = removed.map(|change| format!("{} {}", change.kind, change.name)).collect();
     let warning = match removed.is_empty() {
-        true => "WARNING! A service leaves its data, or shares it with another stack.".to_owned(),
+        true => "WARNING! A service will lose access to its data, or share it with another stack.".to_owned(),
         false => format!("WARNING! This will remove {}.", removed.join(", ")),
     };
     ensure!(prompt::confirmed(&warning)?, "the deployment was cancelled; nothing was changed");
@@ -231,8 +231,7 @@ fn unanswered(stack: &str, error: skep_client::Error) -> anyhow::Error {
         return error.into();
     }
     let hint = format!("\"skep stack history {stack}\" shows it; the same command can be repeated");
-    anyhow::Error::new(error)
-        .context(Hinted::new("result unknown: the managers did not confirm the revision", hint))
+    anyhow::Error::new(error).context(Hinted::new("result unknown: the managers did not confirm the revision", hint))
 }
 
 fn show(answer: &DeployAnswer) -> Result<()> {

@@ -54,7 +54,7 @@ impl ComposeFlags {
             access: &LocalFiles(self),
         })?;
         for name in project.unset_variables() {
-            note(format!("WARNING: the variable {name} is not set; it is replaced with an empty text"));
+            note(format!("WARNING: the variable {name} is not set; it defaults to an empty string"));
         }
         Ok(project)
     }

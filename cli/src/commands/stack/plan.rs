@@ -164,7 +164,7 @@ mod tests {
         let restores = Some(RevisionDetails { revision: 4, commit, note, ..RevisionDetails::default() });
         let shown = text(&DeployAnswer { restores, ..DeployAnswer::default() }, Detail::Objects, usize::MAX);
         assert!(shown.starts_with("The stack rolls back to revision 4 "), "{shown}");
-        assert!(shown.ends_with("  commit aaaaaaaaaaaa-dirty  Faster checkout\n"), "{shown}");
+        assert!(shown.ends_with("  commit aaaaaaa-dirty  Faster checkout\n"), "{shown}");
     }
 
     #[test]

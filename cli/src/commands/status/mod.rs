@@ -65,7 +65,7 @@ async fn print_other(client: &Client, name: &str, args: &Args) -> Result<bool> {
     // Also says whether the daemon has conditions at all.
     let mut swarm = client.swarm().health().await?;
     if !swarm.current || args.format.is_some() {
-        bail!("no node, service, stack or volume is called {name}");
+        bail!("no such node, service, stack or volume: {name}");
     }
     let may_be_id = name.len() >= MIN_PREFIX;
     if (may_be_id || name.contains('.'))
@@ -75,7 +75,7 @@ async fn print_other(client: &Client, name: &str, args: &Args) -> Result<bool> {
     }
     let network = client.networks().get_verbose(name).await.or_none()?;
     let Some(network) = network.filter(|found| may_be_id || found.name.as_deref() == Some(name)) else {
-        bail!("no node, service, stack, volume, task or network is called {name}");
+        bail!("no such node, service, stack, volume, task or network: {name}");
     };
     let services = network.services.map_or(0, |services| services.len());
     output::line(format!("network {name} is used by {}", human::count(services as u64, "service")))?;

@@ -41,10 +41,11 @@ pub(super) fn headline(observed: &Observed, now: Instant) -> Line<'static> {
 }
 
 fn verdict(report: &HealthReport) -> (Mark, &'static str, String) {
-    let problems: Vec<_> = report.conditions.iter().filter(|condition| condition.severity != Severity::Notice).collect();
+    let problems: Vec<_> =
+        report.conditions.iter().filter(|condition| condition.severity != Severity::Notice).collect();
     let Some(first) = problems.first() else {
         if !report.current || !report.healthy {
-            return (Mark::Warning, "health unknown", "the managers have not confirmed the state".to_owned());
+            return (Mark::Warning, "health unknown", "the managers did not confirm the state".to_owned());
         }
         let totals = [(report.totals.nodes, "node"), (report.totals.services, "service")];
         let counts = totals.into_iter().chain([(report.totals.running_tasks, "task")]);

@@ -21,7 +21,7 @@ pub struct HealthQuery {
 pub struct HealthReport {
     /// Nothing is wrong or unknown: all conditions are notices.
     pub healthy: bool,
-    /// False: the managers have not confirmed the state, so the report describes the last one that this manager knows.
+    /// False: the managers did not confirm the state, so the report describes the last one that this manager knows.
     pub current: bool,
     /// The worst first. Each cause is followed by its effects.
     pub conditions: Vec<Condition>,

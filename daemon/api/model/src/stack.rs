@@ -325,10 +325,10 @@ pub struct RevisionDetails {
 }
 
 impl RevisionDetails {
-    /// The commit with the first 12 digits of its id.
+    /// The commit with the first 7 digits of its id.
     pub fn short_commit(&self) -> String {
         let (id, mark) = self.commit.split_at(self.commit.find('-').unwrap_or(self.commit.len()));
-        format!("{id:.12}{mark}")
+        format!("{id:.7}{mark}")
     }
 }
 

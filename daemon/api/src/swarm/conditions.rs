@@ -25,7 +25,7 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Json<HealthRepo
             if swarm.caller.permit().is_some()
                 && matches!(status.code(), tonic::Code::NotFound | tonic::Code::InvalidArgument) =>
         {
-            return Err(ApiError::not_found(format!("no node, service, stack or volume is called {name}")));
+            return Err(ApiError::not_found(format!("no such node, service, stack or volume: {name}")));
         }
         report => report?.into_inner(),
     };
@@ -69,7 +69,7 @@ pub(super) fn severity_out(severity: v1::Severity) -> Severity {
 fn condition_out(condition: v1::Condition) -> Condition {
     let severity = severity_out(condition.severity());
     Condition {
-        kind: skep_plan::conditions::kind_name(condition.kind()).as_str().into(),
+        kind: skep_domain::text::kind_name(condition.kind()).as_str().into(),
         object: object_out(condition.subject),
         severity,
         since: (condition.since_ns != 0).then(|| rfc3339(condition.since_ns)),

@@ -58,7 +58,7 @@ fn revisions(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
 /// Refuses settings that need another mode.
 fn check_mode(spec: &ServiceSpec, settings: &ServiceSettings) -> Result<(), Error> {
     if settings.rebalance == Rebalance::Auto && !matches!(spec.mode, None | Some(Mode::Replicated(_))) {
-        return Err(invalid("Labels", format!("{REBALANCE}=auto: only replicated services can be spread again")));
+        return Err(invalid("Labels", format!("{REBALANCE}=auto: only replicated services can be rebalanced")));
     }
     if settings.schedule.is_some() && !spec.is_job() {
         let why = format!("{SCHEDULE}: only jobs have a schedule: use the mode replicated-job or global-job");

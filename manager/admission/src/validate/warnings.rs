@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use skep_common::labels::VOLUME_SHARED;
 use skep_common::log_driver;
+use skep_domain::constraint::{Constraint, is_spread};
+use skep_domain::services::canonical::replaces_tasks;
 use skep_proto::network::{ENCRYPTED, MTU};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{MountType, NetworkSpec, ServiceSpec, UpdateOrder};
 use skep_state::State;
-use skep_domain::services::canonical::replaces_tasks;
-use skep_domain::constraint::{Constraint, is_spread};
 
 use super::Valid;
 
@@ -41,7 +41,7 @@ pub fn warnings(spec: &Valid<ServiceSpec>) -> Vec<String> {
     }
     let constraints = task.placement().constraints.iter();
     let concerns = constraints.filter_map(|text| Constraint::parse(text).ok()?.concern(text));
-    lines.extend(concerns.map(|why| format!("TaskTemplate.Placement.Constraints: the tasks wait: {why}")));
+    lines.extend(concerns.map(|why| format!("TaskTemplate.Placement.Constraints: tasks are pending: {why}")));
     let missing = task.container().mounts.iter().filter_map(|mount| mount.missing_driver());
     lines.extend(missing.map(|driver| {
         format!("TaskTemplate.ContainerSpec.Mounts: no node has the volume driver {driver}: the tasks wait; use local")
@@ -128,7 +128,7 @@ mod tests {
                 let options = [("max-file".to_owned(), "1".to_owned())].into();
                 t.log_driver = Some(Driver { name: "json-file".into(), options });
             }),
-            ("Constraints: the tasks wait: constraint `node.role==x` has an unknown role", |t| {
+            ("Constraints: tasks are pending: constraint `node.role==x` has an unknown role", |t| {
                 t.placement = Some(Placement { constraints: vec!["node.role==x".to_owned()], ..Default::default() });
             }),
             ("DriverOpts: a without effect on network n", |t| {

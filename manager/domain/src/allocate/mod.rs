@@ -270,8 +270,9 @@ fn replaces_ended_task(state: &State, service: &Service, spec: &TaskSpec, task: 
         .into_iter()
         .filter(|other| other.id != task.id && !other.withdrawn);
     earlier.max_by_key(|other| (other.meta().updated_ns, other.node_id().is_some())).is_some_and(|previous| {
-        let was_on =
-            |network: &NetworkAttachmentConfig| previous.networks.iter().any(|attachment| attachment.network_id == network.target);
+        let was_on = |network: &NetworkAttachmentConfig| {
+            previous.networks.iter().any(|attachment| attachment.network_id == network.target)
+        };
         previous.observed().is_terminal()
             && previous.node_id().is_some()
             && networks_of(state, service, spec).iter().all(was_on)
@@ -299,7 +300,7 @@ fn lack_of_endpoint(state: &State, service: &Service, pools: &mut Pools) -> Opti
     };
     Some(match networks_of(state, service, service.spec().task()).into_iter().find(is_full) {
         Some(network) => pools.exhausted(state, network.target()),
-        None => "waits for the addresses and ports of its service: a network or the range of ports is full".into(),
+        None => "waiting for the service's IP addresses and ports: a network or the port range is exhausted".into(),
     })
 }
 
@@ -398,7 +399,10 @@ fn addresses(
         let is_free = paired.is_none_or(|paired| pools.take_address(state, network.target(), paired));
         let Some(address) = is_free.then(|| nodes.take(state, pools, network.target(), wanted, claim)).flatten() else {
             paired.filter(|_| is_free).into_iter().for_each(|paired| pools.release(network.target(), paired));
-            if let Some(old) = predecessor.iter().flat_map(|old| &old.networks).find(|attachment| attachment.network_id == network.target)
+            if let Some(old) = predecessor
+                .iter()
+                .flat_map(|old| &old.networks)
+                .find(|attachment| attachment.network_id == network.target)
             {
                 not_allocated.push(TaskNetwork { inherited: true, aliases: network.aliases, ..old.clone() });
                 continue;
@@ -410,8 +414,8 @@ fn addresses(
                     .for_each(|paired| pools.release(network.network_id(), paired));
             }
             return Err(match wanted {
-                _ if !is_free => format!("waits until the address {} is free", network.ipv6_address).into(),
-                Some(_) => format!("waits until the address {} is free", network.address).into(),
+                _ if !is_free => format!("waiting for IP address {} to be released", network.ipv6_address).into(),
+                Some(_) => format!("waiting for IP address {} to be released", network.address).into(),
                 None => pools.exhausted(state, network.target()),
             });
         };

@@ -75,7 +75,7 @@ impl Error {
             Self::Joining { .. } => "remove that network, or create it with another subnet, before this machine joins",
             Self::Twice { .. } => "choose others",
             Self::NoSubnet => "name one, or remove networks",
-            Self::CoveredPool { .. } => "found the swarm with another pool, or name a subnet",
+            Self::CoveredPool { .. } => "initialize the swarm with another address pool, or specify a subnet",
         };
         Hinted::new(self.to_string(), hint).into()
     }

@@ -53,10 +53,10 @@ impl Display for Taint {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Memory => "it is low on memory",
-            Self::Isolated => "it reaches no other node over the overlay network",
+            Self::Isolated => "it can't reach any other node over the overlay network",
             Self::Network => "its network can't be set up",
             Self::DiskFull | Self::DiskExhausted => "its disk is full",
-            Self::DiskFailed => "its disk has failed",
+            Self::DiskFailed => "its disk failed",
             Self::DiskStalled => "its disk is not responding",
         })
     }
@@ -114,7 +114,5 @@ pub fn is_stuck(state: &State, service: &Service, task: &Task) -> bool {
         let has_data = state.spec_of(task).is_none_or(|spec| spec.container().exclusive_mounts().next().is_some());
         task.slot != 0 && !task.job && service.attached_container().is_none() && !has_data
     };
-    is_starting
-        && task.node_id().and_then(|id| taint(state, id)).is_some_and(Taint::prevents_starts)
-        && can_move()
+    is_starting && task.node_id().and_then(|id| taint(state, id)).is_some_and(Taint::prevents_starts) && can_move()
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_common::labels::{
-    HTTP, HTTP_CERTIFICATE, HTTP_DRAIN_TIMEOUT, HTTP_HOLD_TIMEOUT, HTTP_REDIRECT, HTTP_TLS, HostName,
-    HttpAddress, HttpSettings,
+    HTTP, HTTP_CERTIFICATE, HTTP_DRAIN_TIMEOUT, HTTP_HOLD_TIMEOUT, HTTP_REDIRECT, HTTP_TLS, HostName, HttpAddress,
+    HttpSettings,
 };
 use skep_proto::v1::{Protocol, Service, ServiceSpec};
 use skep_state::State;
@@ -26,7 +26,7 @@ const MAX_TIMEOUT: Duration = Duration::from_mins(10);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ClaimError {
-    #[error("{}", Hinted::new(format!("{address} already leads to service {owner}"), "choose another name or path"))]
+    #[error("{}", Hinted::new(format!("{address} is already routed to service {owner}"), "choose another name or path"))]
     Taken { address: HttpAddress, owner: String },
     #[error("{}", Hinted::new(
         format!("port {port} can't be published by service {publisher} while service {routed} has a host name: routers listen there"),

@@ -11,14 +11,14 @@ use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Mount, MountType, ServiceSpec, Volume, VolumeKind};
 use skep_state::State;
 
+use super::affinity::{self, VolumeAffinity};
 use super::binding::{Binding, Consumer, Reach, own_id, reads_node_files};
 use super::explain::{self, described};
 use super::mounters::{Mounter, Mounters};
 use super::reports;
-use super::affinity::{self, VolumeAffinity};
-use crate::volumes::pair::{has_quorum_without, unsupported_reason};
-use crate::volumes::eligibility::require_eligible;
 use crate::nodes::node_name;
+use crate::volumes::eligibility::require_eligible;
+use crate::volumes::pair::{has_quorum_without, unsupported_reason};
 
 /// The most slots of a service that are checked.
 const MAX_SLOTS: u64 = 100;
@@ -90,7 +90,7 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
                 let had_one =
                     state.volume(VolumeId::new(&mount.source)).is_some_and(|volume| volume.wanted_failover().is_some());
                 if had_one && mounters.of(&mount.source).iter().all(|user| user.mount.wanted_failover().is_none()) {
-                    let loss = finding(format!("volume {} loses its standby copy, with a short restart", mount.source));
+                    let loss = finding(format!("volume {} will lose its standby copy, which briefly restarts its services", mount.source));
                     findings.notes.push(loss.clone());
                     findings.warnings.push(loss);
                 }
@@ -124,7 +124,7 @@ fn standby_obstacle(state: &State, consumer: Consumer<'_>, mount: &Mount, failov
     }
     let nodes: Vec<_> = state.nodes().filter(|node| class.check(node).is_ok()).collect();
     if nodes.len() < 2 {
-        return Some(format!("volume {name} gets no standby copy until a second node suits this service"));
+        return Some(format!("volume {name} gets no standby copy until a second node can run this service"));
     }
     if let Some((node, reason)) = nodes.iter().find_map(|node| Some((node.name(), unsupported_reason(state, node)?))) {
         return Some(format!("volume {name} can have no standby copy from or to node {node}, which {reason}"));
@@ -147,7 +147,8 @@ pub fn data_nodes(state: &State, specs: &[&ServiceSpec]) -> BTreeMap<String, Own
 fn notes(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     if consumer.is_single()
-        && let VolumeAffinity::Node(node, source) = VolumeAffinity::of(state, mounters, consumer, consumer.container(), 1)
+        && let VolumeAffinity::Node(node, source) =
+            VolumeAffinity::of(state, mounters, consumer, consumer.container(), 1)
     {
         notes.push(format!("runs on {} with its {}", node_name(state, node.as_str()), described(&source)));
     }
@@ -160,9 +161,10 @@ fn notes(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<
         let name = &binding.source;
         let kind = consumer.volume(state, &binding, 1).map(|volume| volume.kind());
         match binding.reach {
-            Reach::Cluster if binding.by_slot => notes.push(format!("{} is one volume for each slot", mount.source)),
+            Reach::Cluster if binding.by_slot => notes.push(format!("{} is a separate volume for each replica", mount.source)),
             Reach::Cluster if kind == Some(VolumeKind::Copy) => {
-                let Hinted { message, hint } = explain::ambiguous(state, name, &affinity::holders(state, mounters, name));
+                let Hinted { message, hint } =
+                    explain::ambiguous(state, name, &affinity::holders(state, mounters, name));
                 notes.push(format!("keeps its own copy: {message}; {hint}"));
             }
             Reach::Cluster => {
@@ -173,17 +175,17 @@ fn notes(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<
                 }
             }
             Reach::Directory if kind.is_none() => {
-                notes.push(format!("stays on its first node, preferably this one, because it writes to {name}"));
+                notes.push(format!("will be pinned to one node, preferably this one, because it writes to {name}"));
                 let others = mounters.writers(consumer, name).into_iter().map(|other| other.consumer.name().to_owned());
                 let others = explain::names(others.collect::<BTreeSet<_>>().into_iter());
                 if !others.is_empty() {
-                    notes.push(format!("shares directory {name} with {others} only if one node suits them all"));
+                    notes.push(format!("shares directory {name} with {others} only if one node can run them all"));
                 }
             }
             Reach::Directory => {}
             Reach::Slot if companions.iter().any(|other| other.binding.source == *name) => {}
             Reach::Slot | Reach::Node => {
-                notes.push(format!("{name} is one volume on each node, each with its own data"))
+                notes.push(format!("{name} is a separate volume on each node, with its own data"))
             }
         }
     }
@@ -204,12 +206,13 @@ fn backup_note(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, m
     let users = mounters.followers(name);
     let ends = !users.is_empty() && !users.iter().any(|user| is_scheduled(user.mount));
     if ends && present_mount(state, consumer, mount).is_some_and(|present| is_scheduled(&present)) {
-        return Some(format!("the scheduled backups of volume {name} end"));
+        return Some(format!("scheduled backups of volume {name} will stop"));
     }
     plan_of(mount).filter(|plan| plan.container.is_empty() && plan.has_commands())?;
     let others = users.iter().map(|user| user.consumer);
-    let other =
-        others.filter(|other| !other.spec.is_job() && !consumer.spec.is_job()).find(|other| other.name() != consumer.name())?;
+    let other = others
+        .filter(|other| !other.spec.is_job() && !consumer.spec.is_job())
+        .find(|other| other.name() != consumer.name())?;
     Some(format!(
         "backups of volume {name} fail while {} uses it too; name the service for their commands in {BACKUP_CONTAINER}",
         other.name()
@@ -219,8 +222,9 @@ fn backup_note(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, m
 /// Finds an existing volume that would get other driver options. Its node would refuse the new task after the old one
 /// has stopped.
 fn changed_options(state: &State, consumer: Consumer<'_>) -> Option<String> {
-    let options =
-        |mount: &Mount| Some(mount.volume.as_ref()?.driver.as_ref()?.options.clone()).filter(|options| !options.is_empty());
+    let options = |mount: &Mount| {
+        Some(mount.volume.as_ref()?.driver.as_ref()?.options.clone()).filter(|options| !options.is_empty())
+    };
     let service = state.service(ServiceId::new(consumer.id))?;
     // Only a task that runs shows which options the volume has.
     let running =
@@ -253,7 +257,7 @@ fn warnings(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> V
     let warnings = volumes.filter(|volume| volume.has_data).map(|volume| {
         let (name, node) = (&volume.id, &volume.hostname);
         format!(
-            "tasks on other nodes than {node} do not see the data of volume {name}, and start with empty ones; if all may write to \
+            "tasks on nodes other than {node} do not see the data of volume {name}, and start with empty ones; if all may write to \
              the same files, add the constraint node.hostname=={node}"
         )
     });
@@ -315,7 +319,7 @@ fn losses(state: &State, consumer: Consumer<'_>) -> Vec<String> {
         let is_data = former.is_of_node() || former.create_source;
         let volume = old.volume(state, &old.binding(former, 1)?, 1).filter(|volume| is_data && volume.has_data)?;
         let instead = match mounts.iter().find(|new| new.target == former.target && !new.source.is_empty()) {
-            None if mounts.iter().all(|new| new.source != former.source) => "has no lasting data there".to_owned(),
+            None if mounts.iter().all(|new| new.source != former.source) => "no longer mounts persistent storage there".to_owned(),
             Some(new)
                 if new.source != former.source
                     && (old.container().mounts.iter().any(|other| other.source == new.source)

@@ -20,7 +20,7 @@ pub enum MoveError {
     Tied { service: String, data: String, node: String },
     #[error("services tie volume {0} to more than {MAX_VOLUMES} others")]
     TooManyVolumes(String),
-    #[error("{}", Hinted::new(format!("node {} takes part in {MAX_MOVES} moves", .0), "wait until one has ended"))]
+    #[error("{}", Hinted::new(format!("node {} takes part in {MAX_MOVES} moves", .0), "wait for one of them to finish"))]
     TooManyMoves(String),
     #[error("volume {volume} is on node {node} already")]
     SameNode { volume: String, node: String },
@@ -46,9 +46,9 @@ pub enum MoveError {
     Empty { volume: String, retaining_node: String, node: String },
     #[error("{}", Hinted::new(format!("service {service} can't run on node {node}: {reason}"), PLACE))]
     NoPlace { service: String, node: String, reason: String },
-    #[error("{}", Hinted::new(format!("a service has begun to use volume {}, too", .0), "move the volumes again"))]
+    #[error("{}", Hinted::new(format!("a service now also uses volume {}", .0), "move the volumes again"))]
     Grown(String),
-    #[error("{}", Hinted::new(format!("job {} runs with the volume, and would be interrupted", .0), "try again after its end"))]
+    #[error("{}", Hinted::new(format!("job {} runs with the volume, and would be interrupted", .0), "try again when it completes"))]
     JobRuns(String),
     #[error("{}", Hinted::new(format!("node {node} has the standby copy of volume {volume}, which may lack the last writes"), FORCE))]
     OnlyStandby { volume: String, node: String },
@@ -61,7 +61,7 @@ pub enum MoveError {
 }
 
 const PLACE: &str =
-    "correct that, or choose another node: the service must be able to run on both nodes until the move has ended";
+    "correct that, or choose another node: the service must be able to run on both nodes until the move completes";
 
 const UNUSED: &str = "\"skep volume ls --all\" shows the unused copies";
 

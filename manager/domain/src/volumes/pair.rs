@@ -56,7 +56,8 @@ impl<'a> Pair<'a> {
     }
 
     fn new(state: &'a State, volumes: Vec<&'a Volume>) -> Option<Self> {
-        let standby = volumes.iter().filter_map(|volume| volume.standby.as_ref()).max_by_key(|standby| standby.epoch)?;
+        let standby =
+            volumes.iter().filter_map(|volume| volume.standby.as_ref()).max_by_key(|standby| standby.epoch)?;
         let report =
             facts(state, &standby.node_id, |facts| facts.copies.iter().find(|copy| copy.id == standby.id).cloned());
         Some(Self { state, standby, volumes, report: report.unwrap_or_default() })
@@ -106,7 +107,9 @@ impl<'a> Pair<'a> {
         // The report has no time. It was true until shortly before the standby fell silent, or else it still is.
         let changed = |node: &Node| node.meta().updated_at();
         let known = match self.primary().filter(|_| answers(&node)) {
-            Some(primary) => self.volumes.iter().map(|volume| volume.meta().updated_at()).fold(changed(&primary), UnixTime::max),
+            Some(primary) => {
+                self.volumes.iter().map(|volume| volume.meta().updated_at()).fold(changed(&primary), UnixTime::max)
+            }
             None => changed(&node),
         };
         Some(known - NOTICE_TIME)
@@ -183,7 +186,7 @@ pub(crate) fn has_quorum_without(state: &State, node_id: &str) -> bool {
 /// Why a node can be neither primary nor standby: the end of a sentence about it.
 pub fn unsupported_reason(state: &State, node: &Node) -> Option<String> {
     if !crate::nodes::has_registered(node) {
-        return Some("has not connected yet".to_owned());
+        return Some("is not connected yet".to_owned());
     }
     Some(facts(state, &node.id, |facts| facts.unsupported.clone())).filter(|reason| !reason.is_empty())
 }

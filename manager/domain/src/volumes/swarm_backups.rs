@@ -196,7 +196,9 @@ pub fn due(state: &State, now: UnixTime, running: &[BackupPart]) -> Vec<BackupPa
         };
         (*is_pending || is_repeated) && !waits
     });
-    waiting.sort_by_key(|part| part.result.ended_ns.max(part.volume.as_ref().map_or(0, |volume| volume.meta().created_ns)));
+    waiting.sort_by_key(|part| {
+        part.result.ended_ns.max(part.volume.as_ref().map_or(0, |volume| volume.meta().created_ns))
+    });
     let mut started = running.to_vec();
     for part in waiting {
         if may_begin(&part, &started) {
@@ -259,7 +261,7 @@ fn with_valid_snapshot(result: &BackupResult) -> BackupResult {
     let is_id = result.snapshot.len() == 64 && result.snapshot.bytes().all(|byte| byte.is_ascii_hexdigit());
     match is_id || result.good_ns == 0 {
         true => result.clone(),
-        false => BackupResult { error: "its node has made no snapshot".to_owned(), good_ns: 0, ..result.clone() },
+        false => BackupResult { error: "its node created no snapshot".to_owned(), good_ns: 0, ..result.clone() },
     }
 }
 

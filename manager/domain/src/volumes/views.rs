@@ -14,8 +14,8 @@ use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
 use super::reports::{self, copy_on, is_absent, read_report};
 use super::{VolumeAffinity, affinity, state_of, users};
-use crate::volumes::swarm_backups;
 use crate::nodes::node_name;
+use crate::volumes::swarm_backups;
 
 /// A volume about which the user has to decide.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -162,8 +162,7 @@ pub fn left_behind(state: &State) -> Vec<(String, Hinted)> {
         }
         let node = node.name();
         for (service, names) in by_service {
-            let message =
-                format!("old tasks of {service} left data in anonymous volumes on {node}; new tasks lack it");
+            let message = format!("old tasks of {service} left data in anonymous volumes on {node}; new tasks lack it");
             let all: Vec<String> = names.iter().take(explain::MAX_NAMES).map(|name| format!("{node}/{name}")).collect();
             let hint = format!(
                 "mount a named volume or a tmpfs instead, copy what you need, and run: skep volume rm {}",
@@ -218,7 +217,8 @@ pub fn divided(state: &State) -> Vec<(&Arc<Volume>, Hinted)> {
     };
     let shared = state.volumes().filter(|volume| volume.kind() == VolumeKind::Named && volume.services.len() > 1);
     let directories = state.volumes().filter(|volume| volume.kind() == VolumeKind::Directory);
-    let with_stray_readers = directories.filter_map(|directory| Some((directory, stray_reader(state, &mounters, directory)?)));
+    let with_stray_readers =
+        directories.filter_map(|directory| Some((directory, stray_reader(state, &mounters, directory)?)));
     let hiding = state.volumes().filter_map(|volume| Some((volume, overlooked(state, &mounters, volume)?)));
     shared.filter_map(|volume| Some((volume, problem(volume)?))).chain(hiding).chain(with_stray_readers).collect()
 }
@@ -263,7 +263,7 @@ pub fn removal(state: &State, name: &str) -> Result<Action, RemovalError> {
     let volume = state.volume(VolumeId::new(name)).ok_or_else(|| RemovalError::Unknown(name.to_owned()))?;
     let refuse = |message: String, hint: String| Err(RemovalError::Refused(Hinted::new(message, hint)));
     if volume.moving.is_some() {
-        return refuse(format!("volume {name} is being moved"), "wait for the end of the move".to_owned());
+        return refuse(format!("volume {name} is being moved"), "wait for the move to finish".to_owned());
     }
     let (mut tasks, node) = (users(state, &volume), &volume.hostname);
     tasks.retain(|task| !task.is_prepared());

@@ -8,7 +8,13 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use jiff::{SignedDuration, Timestamp};
+use skep_admission::membership::family_conflict;
 use skep_common::phrases::NodeProblem;
+use skep_domain::allocate::uses_ingress;
+use skep_domain::defaults;
+use skep_domain::facts::{NodeReport, report, taint_of};
+use skep_domain::nodes::{down_cause, has_left};
+use skep_domain::text::names;
 use skep_proto::id::{NodeId, OwnedNodeId, ServiceId, TaskId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind as Fault;
@@ -18,14 +24,8 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 use skep_state::subnet::{parse_subnet, subnets_of};
-use skep_domain::text::names;
-use skep_domain::nodes::{down_cause, has_left};
-use skep_domain::facts::{NodeReport, report, taint_of};
-use skep_domain::allocate::uses_ingress;
-use skep_admission::membership::family_conflict;
-use skep_domain::defaults;
 
-use super::finding::{size, Finding, FindingId, Findings, explained};
+use super::finding::{Finding, FindingId, Findings, explained, size};
 use super::observations::Observations;
 use super::subjects;
 
@@ -110,7 +110,8 @@ fn finding(node: &Node, kind: ConditionKind, predicate: &str) -> Finding {
 pub(super) fn derive(state: &State, observed: &Observations, findings: &mut Findings) -> NodeCauses {
     let mut causes = NodeCauses::default();
     let isolated = isolated_nodes(state);
-    let has_ingress_users = LazyCell::new(|| state.services().any(|service| !service.removing && uses_ingress(service.spec())));
+    let has_ingress_users =
+        LazyCell::new(|| state.services().any(|service| !service.removing && uses_ingress(service.spec())));
     let subnets: BTreeMap<Ipv4Net, &str> =
         state.networks().flat_map(|network| subnets_of(network).map(move |subnet| (subnet, network.name()))).collect();
     for stored in state.nodes() {
@@ -219,7 +220,9 @@ fn remark(node: &Node, observed: &Observations) -> Option<Finding> {
 
 /// Finds that a node has joined while the ingress network was full.
 fn outside_of_ingress(state: &State, node: &Node) -> Option<Finding> {
-    let ingress = state.ingress().filter(|ingress| node.attachments.iter().all(|attachment| attachment.network_id != ingress.id))?;
+    let ingress = state
+        .ingress()
+        .filter(|ingress| node.attachments.iter().all(|attachment| attachment.network_id != ingress.id))?;
     let predicate =
         format!("can't serve published ports or host names: network {} has no free IP address", ingress.name());
     let hint = "remove tasks with published ports or host names, or other networks if the address pool is full";
@@ -320,7 +323,8 @@ fn add_fault(
         // The reports of all routers become one finding.
         Fault::Requests(_) => return,
         Fault::Image(images) => {
-            let predicate = format!("found a corrupt layer in image {}", names(images.names.iter().map(String::as_str)));
+            let predicate =
+                format!("found a corrupt layer in image {}", names(images.names.iter().map(String::as_str)));
             let hint = on(node, "pull or load the image again, or remove it; check the disk with dmesg");
             (finding(node, ConditionKind::ImageDamaged, &predicate).hint(hint), None)
         }
@@ -417,13 +421,13 @@ fn disk(state: &State, node: &Node, disk: &DiskFault, effect: &str) -> (Finding,
     };
     let usage = format!("skep system df --verbose --filter node={}", node.name());
     let (kind, predicate, hint) = match disk.state() {
-        DiskState::Low => (ConditionKind::DiskLow, format!("has a disk that is nearly full: {free}"), usage),
+        DiskState::Low => (ConditionKind::DiskLow, format!("is low on disk space: {free}"), usage),
         DiskState::Full | DiskState::Exhausted => (ConditionKind::DiskFull, format!("has a full disk: {free}"), usage),
         DiskState::Failed => {
-            (ConditionKind::DiskError, explained("has a disk that fails", &disk.error), on(node, "dmesg"))
+            (ConditionKind::DiskError, explained("has disk errors", &disk.error), on(node, "dmesg"))
         }
         DiskState::Stalled => {
-            (ConditionKind::DiskHangs, "has a disk that does not answer".to_owned(), on(node, "dmesg"))
+            (ConditionKind::DiskHangs, "has an unresponsive disk".to_owned(), on(node, "dmesg"))
         }
     };
     let (found, danger) = match disk.volume.as_str() {
@@ -441,8 +445,7 @@ fn overlay(state: &State, node: &Node, fault: &OverlayFault, peers: &[Arc<Node>]
     let is_plain = peers.iter().any(|peer| fault.node_ids.contains(&peer.id));
     let port = defaults::data_path_port(state);
     let (networks, port) = if is_plain { ("overlay", port) } else { ("encrypted", port.saturating_add(1)) };
-    let predicate =
-        format!("loses packets on {networks} networks to {}", names(peers.iter().map(|peer| peer.name())));
+    let predicate = format!("has packet loss on {networks} networks to {}", names(peers.iter().map(|peer| peer.name())));
     let hint = match peers.first().filter(|_| peers.iter().all(|peer| absence(state, peer).is_some())) {
         // Without its daemon, a node does not learn of new nodes on its networks.
         Some(peer) => format!("{} sends no heartbeats; {}", peer.name(), on(peer, "systemctl status skep")),

@@ -5,6 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_domain::facts::taint;
+use skep_domain::nodes::node_name;
+use skep_domain::services::slots::is_live;
+use skep_domain::volumes::group::VolumeGroup;
+use skep_domain::volumes::move_error::MoveError;
+use skep_domain::volumes::moves::{MAX_MOVES, active};
+use skep_domain::volumes::{self, Mounters, VolumeAffinity};
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
@@ -12,13 +19,6 @@ use skep_proto::v1::{
     Action, DrainForecast, MovePhase, Node, PlannedMove, Service, StrandedTask, Task, Volume, VolumeKind, VolumeMove,
 };
 use skep_state::State;
-use skep_domain::volumes::group::VolumeGroup;
-use skep_domain::volumes::moves::{MAX_MOVES, active};
-use skep_domain::volumes::move_error::MoveError;
-use skep_domain::services::slots::is_live;
-use skep_domain::volumes::{Mounters, VolumeAffinity, self};
-use skep_domain::nodes::node_name;
-use skep_domain::facts::taint;
 
 use super::request::{
     current_standby, for_group, is_evacuating_volumes, new_record, put, require_usable, running_move, with_storage,
@@ -163,8 +163,9 @@ impl<'a> DrainPlan<'a> {
         earlier.extend(self.moves.iter().map(|(_, planned)| planned).filter(|planned| planned.id.is_empty()));
         let has_space = |other: &Node| {
             let arriving = earlier.iter().copied().filter(|record| record.target_node_id == other.id && !record.adopt);
-            let bytes =
-                arriving.map(|record| moved_bytes(state, record)).fold(moved_bytes(state, &record), u64::saturating_add);
+            let bytes = arriving
+                .map(|record| moved_bytes(state, record))
+                .fold(moved_bytes(state, &record), u64::saturating_add);
             volumes::free_bytes(state, &other.id).is_none_or(|free| bytes <= free)
         };
         // A node without space or with other data under a name would refuse. It is the last choice, and then says why.
@@ -181,7 +182,7 @@ impl<'a> DrainPlan<'a> {
         let target = target.or_else(|_| self.vacancies.take(&slots, |other| can_receive(other) && is_good(other)));
         match target.or_else(|_| self.vacancies.take(&slots, can_receive)) {
             Ok(target) => Ok(with_storage(state, group, VolumeMove { target_node_id: target.id.clone(), ..record })),
-            Err(none) => Err(Stranded(format!("no other node suits service {} ({})", none.service, none.reason))),
+            Err(none) => Err(Stranded(format!("no other node can run service {} ({})", none.service, none.reason))),
         }
     }
 

@@ -9,10 +9,10 @@
 
 use std::time::Duration;
 
-use skep_proto::time::UnixTime;
-use skep_proto::v1::{MovePhase, MoveReport, NodeState, VolumeMove};
 use skep_domain::volumes::move_error::MoveError;
 use skep_domain::volumes::moves::absence;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{MovePhase, MoveReport, NodeState, VolumeMove};
 
 /// The most passes while the users run. Each is a quarter smaller than the one before, or it is the last.
 const MAX_PASSES: u32 = 8;
@@ -93,7 +93,7 @@ impl MoveStep<'_> {
     fn before_switch(&self) -> Result<Transition, MoveFailure> {
         let (record, MoveSituation { source, target, .. }) = (self.record, self.known);
         if !self.known.has_all_volumes {
-            return Err(MoveFailure("the move of another of its volumes has ended".to_owned()));
+            return Err(MoveFailure("the move of a related volume ended".to_owned()));
         }
         if record.is_failover && self.known.source_answers {
             return Ok(self.to(self.in_phase(MovePhase::Cancelled)));
@@ -118,13 +118,13 @@ impl MoveStep<'_> {
             }
             (MovePhase::Stopping, Some(task)) => {
                 let deadline = record.checked_at() + self.known.stop_grace + STOPPED_STALL;
-                self.wait_until(deadline, || format!("task {task} has not ended"))
+                self.wait_until(deadline, || format!("task {task} did not stop"))
             }
-            (_, Some(task)) => Err(MoveFailure(format!("task {task} was started during the last copy"))),
+            (_, Some(task)) => Err(MoveFailure(format!("task {task} was started during the final sync"))),
             (_, None) if is_complete => Ok(self.to(self.in_phase(MovePhase::Switched))),
             (_, None) => {
                 let limit = LAST_COPY_LIMIT.max(record.stopped_at().since(record.started_at()).saturating_mul(2));
-                let reason = || format!("the last copy has taken more than {} s", limit.as_secs());
+                let reason = || format!("the final sync took more than {} s", limit.as_secs());
                 self.wait_until(record.stopped_at() + self.known.stop_grace + limit, reason)?;
                 self.unless_stalled(STOPPED_STALL)
             }
@@ -184,7 +184,7 @@ impl MoveStep<'_> {
         if self.now >= deadline && examined != self.record.checked_bytes {
             return Ok(self.to(self.in_phase(self.record.phase())));
         }
-        self.wait_until(deadline, || format!("the copy has made no progress for {} s", timeout.as_secs()))
+        self.wait_until(deadline, || format!("the copy made no progress for {} s", timeout.as_secs()))
     }
 
     fn wait_until(&self, deadline: UnixTime, reason: impl Fn() -> String) -> Result<Transition, MoveFailure> {

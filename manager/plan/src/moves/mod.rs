@@ -30,15 +30,15 @@ mod views;
 
 use std::sync::Arc;
 
+use skep_domain::defaults;
+use skep_domain::nodes::{node_name, node_state};
+use skep_domain::round::draft::Draft;
+use skep_domain::volumes::moves::{ActiveMove, active, report, with_record};
+use skep_domain::volumes::pair::answers;
+use skep_domain::volumes::{self, Mounters};
 use skep_proto::id::NodeId;
 use skep_proto::v1::{MovePhase, NodeChange, Task, Volume, VolumeMove};
 use skep_state::State;
-use skep_domain::volumes::pair::answers;
-use skep_domain::volumes::moves::{ActiveMove, active, report, with_record};
-use skep_domain::round::draft::Draft;
-use skep_domain::volumes::{Mounters, self};
-use skep_domain::nodes::{node_name, node_state};
-use skep_domain::defaults;
 
 pub use drain::{forecast, start_drain};
 use machine::{MoveSituation, Party, Transition};
@@ -75,7 +75,7 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
         }
         match next.phase() {
             MovePhase::Stopping => {
-                users.iter().for_each(|task| draft.dismiss(task, "its volume moves to another node"))
+                users.iter().for_each(|task| draft.dismiss(task, "its volume is moving to another node"))
             }
             MovePhase::Done if !next.drain_id.is_empty() => complete_drain(draft, &next),
             _ => {}

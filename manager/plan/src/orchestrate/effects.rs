@@ -1,14 +1,14 @@
 //! Creates, releases and stops the tasks of a slot. The other modules decide when.
 
+use skep_domain::allocate::{self, host_ports};
+use skep_domain::round::draft::{Draft, PROVISIONAL, Reason};
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::services::slots::{Slot, SlotState};
+use skep_domain::{rollout, verification};
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Replacement, ReplacementCause, Service, Task, TaskChange, TaskState};
 use skep_state::State;
-use skep_domain::services::slots::{Slot, SlotState};
-use skep_domain::round::draft::{Draft, PROVISIONAL, Reason};
-use skep_domain::round::slot_key::SlotKey;
-use skep_domain::allocate::{host_ports, self};
-use skep_domain::{rollout, verification};
 
 use super::intent::Intent;
 use super::restart;
@@ -61,7 +61,9 @@ pub(super) fn create(
             .like
             .map_or_else(|| host_ports::allocate(&draft.state, service, &id), |model| model.host_ports.clone()),
         http_port: new.like.map_or_else(|| service.spec().task_http_port(), |task| task.http_port),
-        http_listeners: new.like.map_or_else(|| service.spec().task_http_listeners(), |model| model.http_listeners.clone()),
+        http_listeners: new
+            .like
+            .map_or_else(|| service.spec().task_http_listeners(), |model| model.http_listeners.clone()),
         not_before_ns: new.not_before.map_or(0, UnixTime::as_ns),
         is_canary: is_canary_phase && new.like.is_none(),
         job: service.is_job(),
@@ -71,10 +73,10 @@ pub(super) fn create(
         ..Task::default()
     });
     let text = match (new.intent.map(|intent| intent.cause), slot.state) {
-        (Some(ReplacementCause::Update), _) => "its service is updated",
-        (Some(_), _) => "its predecessor has to leave its node",
-        (None, SlotState::Restart { .. }) => "its predecessor has ended by itself",
-        (None, _) => "its slot has no task in service",
+        (Some(ReplacementCause::Update), _) => "the service was updated",
+        (Some(_), _) => "the old task must move to another node",
+        (None, SlotState::Restart { .. }) => "the previous task exited",
+        (None, _) => "the replica has no active task",
     };
     draft.explain(&id, Reason { text, predecessor: predecessor.map(|task| task.id().to_owned()) });
     slot.state = SlotState::Live;

@@ -1,14 +1,14 @@
 //! Jobs: a task in each slot has to succeed once. A change of the task specification starts a new run of the job, once
 //! the tasks of the last one have ended.
 
+use skep_domain::one_off;
+use skep_domain::round::draft::Draft;
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::services::slots::{Slot, SlotState, Slots};
+use skep_domain::services::target::Target;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Service, Task};
 use skep_state::State;
-use skep_domain::services::slots::{Slot, SlotState, Slots};
-use skep_domain::services::target::Target;
-use skep_domain::round::draft::Draft;
-use skep_domain::round::slot_key::SlotKey;
-use skep_domain::one_off;
 
 use super::effects::{Ids, NewTask, create};
 use super::scale;
@@ -21,7 +21,7 @@ pub(super) fn reconcile(draft: &mut Draft<'_>, view: &State, service: &Service, 
         view.tasks_of_service(service.id()).partition(|task| service.is_in_run(task));
     let mut others: Vec<&Task> =
         others.into_iter().map(AsRef::as_ref).filter(|other| !other.observed().is_terminal()).collect();
-    others.iter().for_each(|task| stop(draft, task, "the job or its number of tasks has changed"));
+    others.iter().for_each(|task| stop(draft, task, "the job was updated or scaled"));
     others.retain(|task| task.spec_version != service.spec_version && task.occupies_node());
     // Two versions of a migration must not work at the same time.
     if !awaits_end(draft, view, service, &others) && !service.has_run {

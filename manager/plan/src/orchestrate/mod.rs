@@ -32,17 +32,17 @@ mod verdict;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_domain::facts::taint;
+use skep_domain::rollout::Rollout;
+use skep_domain::round::dirty::{Dirty, DirtyServices};
+use skep_domain::round::draft::{Draft, PROVISIONAL, StepResult};
+use skep_domain::round::timers::ServiceTimers;
+use skep_domain::services::slots::{Slot, Slots};
+use skep_domain::services::target::Target;
+use skep_domain::verification::is_available;
 use skep_proto::id::OwnedServiceId;
 use skep_proto::v1::{Service, service_spec::Mode};
 use skep_state::State;
-use skep_domain::services::slots::{Slot, Slots};
-use skep_domain::services::target::Target;
-use skep_domain::round::draft::{Draft, PROVISIONAL, StepResult};
-use skep_domain::round::dirty::{Dirty, DirtyServices};
-use skep_domain::round::timers::ServiceTimers;
-use skep_domain::rollout::Rollout;
-use skep_domain::verification::is_available;
-use skep_domain::facts::taint;
 
 use budget::SlotBudget;
 use effects::Ids;
@@ -89,7 +89,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, memory: &mut Orchestrator, ids: &mut Id
 /// Returns whether the service is steady.
 fn reconcile(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>, ids: &mut Ids<'_>) -> bool {
     if service.removing {
-        effects::stop_all(draft, view, service, "its service is removed");
+        effects::stop_all(draft, view, service, "the service was removed");
     } else if service.one_off().is_some() {
         job::reconcile_one_off(draft, view, service, ids);
     } else if service.is_yielding() && !handover::run(draft, view, service) {
@@ -97,7 +97,7 @@ fn reconcile(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>, ids: &
     } else if let Some(schedule) = &view.settings(service).schedule {
         runs::reconcile(draft, view, service, schedule, ids);
     } else if service.is_yielding() {
-        effects::stop_all(draft, view, service, "another service takes its place");
+        effects::stop_all(draft, view, service, "replaced by another service");
     } else if service.runs.is_some() {
         runs::forget(draft, service);
     } else if service.is_job() {
@@ -147,7 +147,7 @@ fn take_steps(draft: &mut Draft<'_>, target: &Target<'_>, slots: &mut Slots<'_>,
             SlotStep::Wait => {}
             SlotStep::Poll => verdict::poll(draft),
             SlotStep::Create(new) => {
-                slot.successor.into_iter().for_each(|task| effects::withdraw(draft, slot, task, "it has no room"));
+                slot.successor.into_iter().for_each(|task| effects::withdraw(draft, slot, task, "no node has capacity for it"));
                 effects::create(draft, target.service, slot, new, budget.is_canary_phase, ids);
             }
             SlotStep::Exchange(old, new) => {

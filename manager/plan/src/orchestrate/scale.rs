@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use skep_proto::v1::{Availability, Node, NodeState, Service, TaskState};
-use skep_state::State;
-use skep_domain::services::slots::{Slot, SlotState, Slots, is_tied};
-use skep_domain::services::target::Target;
+use skep_domain::constraint::{Class, spread_value};
+use skep_domain::nodes::node_state;
 use skep_domain::round::draft::Draft;
 use skep_domain::round::slot_key::SlotKey;
-use skep_domain::constraint::{Class, spread_value};
+use skep_domain::services::slots::{Slot, SlotState, Slots, is_tied};
+use skep_domain::services::target::Target;
 use skep_domain::volumes::has_numbered_volumes;
-use skep_domain::nodes::node_state;
+use skep_proto::v1::{Availability, Node, NodeState, Service, TaskState};
+use skep_state::State;
 
 use super::effects;
 use super::intent::is_unsuitable;
@@ -35,7 +35,7 @@ pub(super) fn to_replicas(draft: &mut Draft<'_>, target: &Target<'_>, replicas: 
         slots
             .remove(&key)
             .into_iter()
-            .for_each(|mut slot| effects::clear(draft, &mut slot, "its service was scaled down"));
+            .for_each(|mut slot| effects::clear(draft, &mut slot, "the service was scaled down"));
     }
     let missing = (replicas - slots.len() as u64).min(NEW_TASKS_PER_ROUND);
     if missing > FEW_TASKS && !has_room_for_many(draft) {

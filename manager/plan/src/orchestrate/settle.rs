@@ -4,16 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_domain::defaults;
+use skep_domain::facts::is_stuck;
+use skep_domain::nodes::is_lost;
+use skep_domain::rollout::Rollout;
+use skep_domain::round::draft::Draft;
+use skep_domain::services::slots::{self, Slot, SlotState, Slots, is_live, is_tied};
+use skep_domain::services::target::Target;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, ReplacementCause, Service, Task, TaskChange, TaskState};
 use skep_state::State;
-use skep_domain::services::slots::{Slot, SlotState, Slots, is_live, is_tied, self};
-use skep_domain::services::target::Target;
-use skep_domain::round::draft::Draft;
-use skep_domain::rollout::Rollout;
-use skep_domain::facts::is_stuck;
-use skep_domain::nodes::is_lost;
-use skep_domain::defaults;
 
 use super::effects::{release, stop, withdraw};
 use super::intent::is_evicted;
@@ -25,9 +25,9 @@ pub const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long drains and deployments wait for a job that runs. A migration may take hours.
 pub const JOB_TIMEOUT: Duration = Duration::from_hours(6);
 /// Why an evicted task is stopped.
-pub(super) const EVICTED: &str = "its node is drained, or violates its constraints";
+pub(super) const EVICTED: &str = "its node is drained or no longer satisfies the constraints";
 /// Why a rollout stops a task.
-pub(super) const OUTDATED: &str = "its specification is outdated";
+pub(super) const OUTDATED: &str = "the service spec changed";
 
 /// Groups tasks by slot, and determines the state of each.
 pub(super) fn read_slots<'a>(draft: &mut Draft<'_>, target: &Target<'_>, tasks: &[&'a Arc<Task>]) -> Slots<'a> {
@@ -57,10 +57,10 @@ fn settle_task<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'
         let desired_state = Some(TaskState::Shutdown.into());
         draft.change_task(TaskChange { id: task.id.clone(), desired_state, ..TaskChange::default() });
         if is_attempt {
-            withdraw(draft, slot, task, "it has ended");
+            withdraw(draft, slot, task, "the task exited");
         }
     } else if [slot.current, slot.successor].into_iter().flatten().all(|other| other.id != task.id) {
-        withdraw(draft, slot, task, "its slot has a newer task");
+        withdraw(draft, slot, task, "replaced by a newer task");
     } else if let Some(reason) = dismissal.or_else(|| obstacle(draft, target, task, is_attempt)) {
         (if is_attempt { withdraw } else { stop })(draft, slot, task, reason);
     }
@@ -99,7 +99,7 @@ fn obstacle(draft: &mut Draft<'_>, target: &Target<'_>, task: &Task, is_attempt:
         None
     } else if task.job && task.is_blocked() {
         // Otherwise its run might never end, and no run would get the new specification.
-        Some("its job has changed while it had no node")
+        Some("the job was updated before the task was scheduled")
     } else {
         let is_late = task.not_before() > now + restart::max_delay(service.spec().task().restart(), task);
         is_late.then_some("its restart delay was shortened")
@@ -111,18 +111,18 @@ fn take_over<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>
     let is_update = task.replaces().cause() == ReplacementCause::Update;
     if !task.occupies_node() {
         // The slot needs a task that can run, and that gets the room and the addresses which have become free.
-        withdraw(draft, slot, task, "its predecessor has ended before it had a node");
+        withdraw(draft, slot, task, "the old task exited before this one was scheduled");
     } else if is_update && target.is_outdated(task) {
         withdraw(draft, slot, task, OUTDATED);
     } else if is_update && !task.has_images() {
         // The old version starts sooner, unless it does not work.
         if task.replaces().worked || !Rollout::of(target.service).is_active() {
-            withdraw(draft, slot, task, "its predecessor has ended before it had its image");
+            withdraw(draft, slot, task, "the old task exited before this one pulled its image");
         }
     } else {
         let shares_node = slot.stopping.iter().any(|old| old.node_id == task.node_id);
         if !awaits_end(draft, target.state, target.service, &slot.stopping) && (shares_node || !release(draft, task)) {
-            stop(draft, slot, task, "its predecessor has not made way");
+            stop(draft, slot, task, "the old task did not stop");
         }
     }
 }

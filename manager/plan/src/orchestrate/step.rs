@@ -1,14 +1,14 @@
 //! The one way to replace a task. The successor is created first, and is the reservation: a task that serves is stopped
 //! only when its successor has a node, its addresses and the image.
 
-use skep_proto::time::UnixTime;
-use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Task, UpdateOrder, Wait};
-use skep_domain::services::slots::{Slot, SlotState};
-use skep_domain::services::target::Target;
 use skep_domain::allocate::host_ports;
 use skep_domain::nodes::{is_silent, node_state};
-use skep_domain::rollout::{Rollout, self};
-use skep_domain::verification::{is_available, self};
+use skep_domain::rollout::{self, Rollout};
+use skep_domain::services::slots::{Slot, SlotState};
+use skep_domain::services::target::Target;
+use skep_domain::verification::{self, is_available};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Task, UpdateOrder, Wait};
 
 use super::budget::{SlotBudget, failure};
 use super::effects::NewTask;
@@ -47,22 +47,22 @@ pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBu
         (Some(new), Some(_))
             if new.replaces().cause() == ReplacementCause::Update && is_paused && !budget.accepts(new) =>
         {
-            SlotStep::Withdraw(new, "its predecessor has to leave its node")
+            SlotStep::Withdraw(new, "the old task must move to another node")
         }
         (Some(new), _) if !new.is_prepared() => {
             let is_known = new.replaces().cause() != ReplacementCause::Update;
             match budget.accepts(new) || (is_known && verification::serves(new)) {
-                true => SlotStep::Stop(old, "its successor is ready"),
+                true => SlotStep::Stop(old, "the new task is ready"),
                 false => SlotStep::Wait,
             }
         }
         (Some(new), intent) => match intent.filter(|intent| intent.cause == new.replaces().cause()) {
-            None => SlotStep::Withdraw(new, "its predecessor stays"),
+            None => SlotStep::Withdraw(new, "the old task is kept"),
             Some(intent)
                 if (intent.order, new.replaces().order())
                     == (ReplacementOrder::StartFirst, ReplacementOrder::StopFirst) =>
             {
-                SlotStep::Withdraw(new, "it has to start beside its predecessor now")
+                SlotStep::Withdraw(new, "the update order changed to start-first")
             }
             Some(intent) if new.is_blocked() => without_room(target, old, new, intent, budget),
             Some(_) => hand_over(target, old, new, budget),
@@ -161,10 +161,12 @@ fn without_room<'a>(
                 SlotStep::Wait
             }
         }
-        _ if awaits_other_order(target, new) && budget.is_idle() => match schedule::is_schedulable_soon(target.state, new) {
-            true => SlotStep::Poll,
-            false => SlotStep::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent })),
-        },
+        _ if awaits_other_order(target, new) && budget.is_idle() => {
+            match schedule::is_schedulable_soon(target.state, new) {
+                true => SlotStep::Poll,
+                false => SlotStep::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent })),
+            }
+        }
         _ => SlotStep::Wait,
     }
 }
@@ -196,11 +198,14 @@ fn may_stop_first(target: &Target<'_>) -> bool {
 /// Lets a prepared successor take over, once its node has the images and the budget allows that.
 fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut SlotBudget) -> SlotStep<'a> {
     let shares = new.node_id == old.node_id || new.inherits_address();
-    let answers = target.state.node_of(new).is_some_and(|node| node_state(&node) == NodeState::Ready && !is_silent(&node));
+    let answers =
+        target.state.node_of(new).is_some_and(|node| node_state(&node) == NodeState::Ready && !is_silent(&node));
     let order = match new.replaces().order() {
         ReplacementOrder::Either if !shares => ReplacementOrder::StartFirst,
-        ReplacementOrder::Either if budget.all_slots_available() && is_available(target.state, old) && !may_stop_first(target) => {
-            return SlotStep::Withdraw(new, "no other replica would serve meanwhile");
+        ReplacementOrder::Either
+            if budget.all_slots_available() && is_available(target.state, old) && !may_stop_first(target) =>
+        {
+            return SlotStep::Withdraw(new, "no other replica is available to serve requests");
         }
         order => order,
     };

@@ -5,10 +5,10 @@ use std::task::Poll;
 
 use skep_lifecycle::volume::{VolumeUse, admits, first_data_version, may_create, next_data_version};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{NodeVolumes, VolumeClaim, VolumeFacts, DataVersion};
+use skep_proto::v1::{DataVersion, NodeVolumes, VolumeClaim, VolumeFacts};
 
-use super::Behaviour;
 use super::standby::StoredStandby;
+use crate::script::Behaviour;
 
 /// The number of writes to a volume, by process id. A process writes when it starts, and when it is stopped.
 pub(crate) type Content = BTreeMap<usize, u32>;
@@ -60,7 +60,7 @@ pub(super) enum Error {
     InUse,
     #[error("it has a volume of its own with this name")]
     NameTaken,
-    #[error("the connection to the source has failed")]
+    #[error("the connection to the source failed")]
     Connection,
 }
 
@@ -90,7 +90,8 @@ impl Disk {
             return Poll::Ready(Err(Error::NoVolume));
         }
         let identity = self.new_identity(now);
-        let empty = VolumeCopy { created: now, data_version: Some(first_data_version(identity)), ..VolumeCopy::default() };
+        let empty =
+            VolumeCopy { created: now, data_version: Some(first_data_version(identity)), ..VolumeCopy::default() };
         let volume = self.volumes.entry(name.into()).or_insert(empty);
         if !admits(&claim, volume.data_version) {
             return Poll::Ready(Err(Error::OtherData));

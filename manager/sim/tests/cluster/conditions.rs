@@ -1,13 +1,13 @@
 //! Conditions of a simulated cluster, and the failures that the leader records.
 
+use skep_domain::text::kind_name;
+use skep_health::conditions::{self, Consensus, Observations, failures};
 use skep_proto::id::{NodeFactsId, NodeId, ServiceFailuresId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind as Fault;
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
 use skep_state::FindError;
-use skep_health::conditions::{Consensus, Observations, failures, self};
-use skep_domain::text::kind_name;
 
 use crate::fixtures::{SECOND, Stepper, constrain, container, spec, task, volume};
 
@@ -169,7 +169,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "a disk hangs",
             |w| report(w, "node2", [disk(DiskState::Stalled)]),
             &["node2 disk-hangs!", ">web at-risk"],
-            "has a disk that does not answer; it gets no new tasks",
+            "has an unresponsive disk; it gets no new tasks",
         ),
         (
             "memory is short",
@@ -603,7 +603,9 @@ fn crash(w: &mut Stepper, tasks: &[Task], error: &str) -> usize {
     w.must(actions);
     assert_eq!(failures::record(&w.state, &reports, UnixTime::from_ns(w.now)), [], "a repeated report changes nothing");
     // The managers then ignore the reports of the machines, which have another error.
-    w.must(tasks.iter().map(|task| crate::fixtures::report(&task.id, &task.node_id, TaskState::Failed, w.now)).collect());
+    w.must(
+        tasks.iter().map(|task| crate::fixtures::report(&task.id, &task.node_id, TaskState::Failed, w.now)).collect(),
+    );
     tasks.iter().for_each(|task| w.fail(&task.id));
     written
 }
@@ -695,7 +697,11 @@ fn a_run_that_hangs_is_a_warning_and_fails_at_its_time_limit() {
     assert_eq!(status(&w), ["job run-missed."]);
     w.rest(160);
     assert_eq!(status(&w), ["job run-overdue"]);
-    assert!(texts(&w).contains("run 2 is still running after 2m3") && texts(&w).contains("2 runs were"), "{}", texts(&w));
+    assert!(
+        texts(&w).contains("run 2 is still running after 2m3") && texts(&w).contains("2 runs were"),
+        "{}",
+        texts(&w)
+    );
     w.update("job", |spec| label(spec, "skep.schedule.timeout", "160s"));
     w.rest(10);
     assert_eq!(w.ready("job").len(), 1);

@@ -49,7 +49,10 @@ fn web(replicas: u64) -> ServiceSpec {
 /// Whether the message of some condition contains this text.
 fn reports(w: &Stepper, text: &str) -> bool {
     let observed = skep_health::conditions::Observations { now: UnixTime::from_ns(w.now), ..Default::default() };
-    skep_health::conditions::of_swarm(&w.state, &observed).conditions.iter().any(|condition| condition.message.contains(text))
+    skep_health::conditions::of_swarm(&w.state, &observed)
+        .conditions
+        .iter()
+        .any(|condition| condition.message.contains(text))
 }
 
 fn world(nodes: usize) -> Stepper {
@@ -110,10 +113,10 @@ fn scaling_down_takes_the_task_out_of_the_balancers_before_it_is_stopped() {
 fn a_plan_says_why_it_creates_and_stops_tasks() {
     type Event = fn(&mut Stepper);
     let table: [(Event, &[&str]); 4] = [
-        (|w| w.update("web", |s| *s = web(2)), &["its slot has no task in service"]),
-        (|w| w.update("web", |s| *s = web(0)), &["its service was scaled down"]),
-        (|w| w.fail("t000001"), &["its predecessor has ended by itself"]),
-        (|w| w.remove("web"), &["its service is removed"]),
+        (|w| w.update("web", |s| *s = web(2)), &["the replica has no active task"]),
+        (|w| w.update("web", |s| *s = web(0)), &["the service was scaled down"]),
+        (|w| w.fail("t000001"), &["the previous task exited"]),
+        (|w| w.remove("web"), &["the service was removed"]),
     ];
     for (event, expected) in table {
         let mut w = world(1);

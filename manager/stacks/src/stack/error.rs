@@ -1,8 +1,8 @@
 //! Why a request for a stack is refused.
 
+use skep_admission::validate;
 use skep_common::Hinted;
 use skep_proto::v1::StackObject;
-use skep_admission::validate;
 
 /// Maximum length of the name of a stack, which is a part of the names of its services.
 const MAX_NAME: usize = 63;
@@ -53,7 +53,7 @@ pub(super) fn check_name(name: &str) -> Result<(), Error> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if name.len() > MAX_NAME || !name.starts_with(char::is_alphanumeric) || !name.chars().all(is_allowed) {
         let hint = format!("use at most {MAX_NAME} letters, digits, \"-\", \"_\" and \".\"");
-        return Err(Error::refused(format!("invalid name of a stack: {name:?}"), hint));
+        return Err(Error::refused(format!("invalid stack name: {name:?}"), hint));
     }
     Ok(())
 }

@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_common::template::{self, Field};
+use skep_domain::constraint::{Class, architecture};
+use skep_domain::text::names;
 use skep_proto::id::{ConfigId, NetworkId, SecretId};
 use skep_proto::network::is_encrypted;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Availability, Node, NodeState, ServiceSpec, ServiceSurvey, Task};
 use skep_proto::{ONE_CPU, secret_templates};
 use skep_state::State;
-use skep_domain::constraint::{Class, architecture};
-use skep_domain::text::names;
 
 use super::content;
 use super::error::Error;
@@ -118,32 +118,34 @@ fn rejection(after: &State, spec: &ServiceSpec, survey: &ServiceSurvey, node: &N
         let offered = architecture(offered);
         offered == own || [("amd64", "386"), ("arm64", "arm")].contains(&(&own, &offered))
     };
-    let mut networks = spec.task().networks.iter().filter_map(|attachment| after.network(NetworkId::new(&attachment.target)));
+    let mut networks =
+        spec.task().networks.iter().filter_map(|attachment| after.network(NetworkId::new(&attachment.target)));
     let permissions = spec.task().container().required_permissions();
-    let (cause, hint) = if let Some(permission) = permissions.into_iter().find(|permission| description.forbids(*permission)) {
-        (
-            format!("the setting allow-services lacks {}", permission.name()),
-            "add that to the settings of the node, and start its daemon again",
-        )
-    } else if !own.is_empty() && !survey.architectures.is_empty() && !survey.architectures.iter().any(runs) {
-        (
-            format!("the architecture is {own}, and the image is for {}", survey.architectures.join(", ")),
-            "use an image for that architecture, or choose other nodes with a constraint",
-        )
-    } else if !description.data_path_address.is_empty()
-        && description.tunnel_key.is_empty()
-        && let Some(network) = networks.find(|network| is_encrypted(&network.spec().driver().options))
-    {
-        (
-            format!("network {} can't be encrypted", network.spec().annotations().name),
-            "load the kernel module tun on the node, and start its daemon again",
-        )
-    } else {
-        (
-            survey.node_refusals.get(&node.id)?.clone(),
-            "correct that on the node, or choose other nodes with a constraint",
-        )
-    };
+    let (cause, hint) =
+        if let Some(permission) = permissions.into_iter().find(|permission| description.forbids(*permission)) {
+            (
+                format!("the setting allow-services lacks {}", permission.name()),
+                "add that to the settings of the node, and restart its daemon",
+            )
+        } else if !own.is_empty() && !survey.architectures.is_empty() && !survey.architectures.iter().any(runs) {
+            (
+                format!("the architecture is {own}, and the image is for {}", survey.architectures.join(", ")),
+                "use an image for that architecture, or choose other nodes with a constraint",
+            )
+        } else if !description.data_path_address.is_empty()
+            && description.tunnel_key.is_empty()
+            && let Some(network) = networks.find(|network| is_encrypted(&network.spec().driver().options))
+        {
+            (
+                format!("network {} can't be encrypted", network.spec().annotations().name),
+                "load the kernel module tun on the node, and restart its daemon",
+            )
+        } else {
+            (
+                survey.node_refusals.get(&node.id)?.clone(),
+                "correct that on the node, or choose other nodes with a constraint",
+            )
+        };
     Some(Obstacle { cause, hint })
 }
 

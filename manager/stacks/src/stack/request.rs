@@ -1,6 +1,7 @@
 //! Requests for a deployment or rollback: validates all of a request, and returns the actions that store its revision.
 
 use prost::Message;
+use skep_admission::access::{Permit, Right, quotas};
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
@@ -9,7 +10,6 @@ use skep_proto::v1::{
     StackRevision,
 };
 use skep_state::State;
-use skep_admission::access::{Permit, Right, quotas};
 
 use super::apply::Goal;
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
@@ -164,7 +164,8 @@ fn target(state: &State, stack: &Stack, requested: u64) -> Result<u64, Error> {
         let message = format!("stack {name} has no revisions: it was not deployed with \"skep stack deploy\"");
         return Err(Error::refused(message, "\"skep service rollback\" rolls back a single service"));
     }
-    let found = if requested == 0 { history::rollback_target(stack).map(|target| target.number) } else { Some(requested) };
+    let found =
+        if requested == 0 { history::rollback_target(stack).map(|target| target.number) } else { Some(requested) };
     found.ok_or_else(|| {
         let hint = format!("\"skep stack history {name}\" lists the revisions for \"skep stack rollback --to\"");
         Error::refused(format!("stack {name} has no earlier successful revision to roll back to"), hint)
@@ -277,7 +278,8 @@ fn check_places(
     given: &StackRevision,
     preview: &mut Preview,
 ) -> Result<bool, Error> {
-    let services: Vec<_> = given.services.iter().filter_map(|service| content::service(&preview.after, service.name())).collect();
+    let services: Vec<_> =
+        given.services.iter().filter_map(|service| content::service(&preview.after, service.name())).collect();
     let specs: Vec<&ServiceSpec> = services.iter().map(|service| service.spec()).collect();
     specs.iter().try_for_each(|spec| feasibility::check_constraints(state, spec))?;
     match feasibility::check(state, &specs, preview, &request.surveys) {
@@ -316,7 +318,7 @@ fn check_leftover_writers(
                     "service {name} would write to {data} while service {former}, which is not in the file, still does"
                 ),
                 format!(
-                    "with --prune, {name} starts after the end of {former}; if both are to run, keep both in the file"
+                    "with --prune, {name} starts after {former} stops; to run both, keep both in the file"
                 ),
             ));
         }
@@ -333,12 +335,13 @@ fn repetition(
     preview: &Preview,
 ) -> Option<DeployDecision> {
     // After a rollback by the managers, a revision records that the user has accepted its result.
-    let newest =
-        stack.newest().filter(|deployment| deployment.undoes == 0 && content::is_same(content::defined(state, deployment), content))?;
+    let newest = stack.newest().filter(|deployment| {
+        deployment.undoes == 0 && content::is_same(content::defined(state, deployment), content)
+    })?;
     let (work, settings) = (stack.work(), (requested.keeps_failure, requested.timeout_ns));
     // Automatic revisions take their settings from a revision, so other ones have to be stored.
-    let has_new_settings =
-        content.services.iter().any(followed_images::has_label) && settings != history::automatic_revision_settings(stack);
+    let has_new_settings = content.services.iter().any(followed_images::has_label)
+        && settings != history::automatic_revision_settings(stack);
     let is_covered = || {
         newest.restores == 0
             && (newest.keeps_failure, newest.timeout_ns) == settings

@@ -15,9 +15,9 @@ use skep_proto::v1::{
 use super::{CommandContext, in_use, invalid, not_found, refuse};
 use crate::change::{Change, Value};
 use crate::index::{ingress_ports, node_addresses, service_addresses, task_addresses};
-use crate::records::Tabled;
 use crate::subnet::subnets_of;
 use crate::tables::{Names, NetworkAddress, Owner, State};
+use crate::tables::records::Tabled;
 
 /// Maximum number of network attachments of the containers of one node.
 const MAX_ATTACHMENTS: usize = 1000;
@@ -126,7 +126,8 @@ impl State {
         let same_task = old.as_ref().filter(|old| old.spec().task() == task);
         (new.spec_version, new.spec_ns) =
             same_task.map_or((now.index, now.at.as_ns()), |o| (o.spec_version, o.spec_ns));
-        let former = old.as_ref().map(|old| old.spec().task().placement()).filter(|placement| *placement != task.placement());
+        let former =
+            old.as_ref().map(|old| old.spec().task().placement()).filter(|placement| *placement != task.placement());
         if let Some(former) = former.filter(|_| !new.is_job() && !new.is_global()) {
             new.former_placements.truncate(MAX_FORMER_PLACEMENTS - 1);
             new.former_placements.push(former.clone());
@@ -169,9 +170,10 @@ impl State {
             |other: &&Arc<Service>| !other.removing && (stack.is_none() || other.spec().annotations().stack() != stack);
         for other in self.routed_services().filter(is_rival) {
             let settings = self.settings(other);
-            if let Some(address) = settings.http.iter().flat_map(|http| http.addresses()).find(|address| wanted.contains(address))
+            if let Some(address) =
+                settings.http.iter().flat_map(|http| http.addresses()).find(|address| wanted.contains(address))
             {
-                let text = format!("{address} already leads to service {}", other.name());
+                let text = format!("{address} is already routed to service {}", other.name());
                 return Err(in_use(ObjectKind::Service, &service.id, Hinted::new(text, "choose another name or path")));
             }
         }

@@ -111,8 +111,8 @@ fn responses(http_client: &HttpClient<'_>, client: &str) -> Result<()> {
 
 fn refusals(cluster: &Cluster, http_client: &HttpClient<'_>) -> Result<()> {
     for (flags, text) in [
-        ("--label skep.http=SHOP.test/api/", "already leads to service shop_api"),
-        ("--label skep.http=www.shop.test", "already leads to service shop_web"),
+        ("--label skep.http=SHOP.test/api/", "is already routed to service shop_api"),
+        ("--label skep.http=www.shop.test", "is already routed to service shop_web"),
         ("--publish 443:80", "routers listen there"),
         ("--label skep.http=*.example.org", "can't get a certificate"),
         ("--label skep.http=a.test --label skep.http.certificate=shop_tls", "not valid for a.test"),
@@ -173,8 +173,14 @@ fn the_dashboard_has_a_name_and_tokens_as_logins(cluster: &Cluster, http_client:
     skep(cluster, "n1", "ui --publish page.test")?;
     http_client.expect("n2", "https://page.test", 303, "location: /login")?;
     let token = skep(cluster, "n1", "token create viewer --role view")?;
-    let login = format!("-c {} -H Origin:https://page.test -d token={}", http_client.write("cookies", "")?, token.trim());
+    let login =
+        format!("-c {} -H Origin:https://page.test -d token={}", http_client.write("cookies", "")?, token.trim());
     http_client.expect("n2", &format!("{login} https://page.test/login"), 303, "set-cookie")?;
-    http_client.expect("n2", &format!("-b {} https://page.test", http_client.path("cookies").display()), 200, "shop")?;
+    http_client.expect(
+        "n2",
+        &format!("-b {} https://page.test", http_client.path("cookies").display()),
+        200,
+        "shop",
+    )?;
     skep(cluster, "n1", "service rm skep-page").map(drop)
 }

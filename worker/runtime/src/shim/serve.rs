@@ -421,7 +421,7 @@ impl Shim {
                 .program
                 .fence
                 .filter(FenceProcesses::has_expired)
-                .map(|_| "the lease of its volume has ended".into()),
+                .map(|_| "the lease of its volume expired".into()),
         };
         self.attached.iter_mut().for_each(Attached::send_rest);
         reap::finish(&self.dirs, &self.cgroups, &self.cgroup, &self.program.pidfd, self.program.started_at, reason);

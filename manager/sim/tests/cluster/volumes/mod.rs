@@ -5,9 +5,9 @@ mod waiting;
 
 use std::collections::BTreeMap;
 
+use skep_domain::volumes;
 use skep_plan::assignment;
 use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
-use skep_domain::volumes;
 
 use super::*;
 use crate::fixtures::map;
@@ -160,7 +160,7 @@ fn more_replicas_of_a_service_with_its_own_volume_get_a_warning() {
     has(&mut w, "node2", "data");
     w.settle();
     let warnings = volumes::check(&w.state, &[&mounting("db", 2, &["data"])]).warnings;
-    assert!(warnings[0].text.starts_with("tasks on other nodes than host-node2 do not see"), "{warnings:?}");
+    assert!(warnings[0].text.starts_with("tasks on nodes other than host-node2 do not see"), "{warnings:?}");
     w.remove("db");
     w.rest(5);
     w.start("new", mounting("db", 2, &["data"]));
@@ -231,7 +231,7 @@ fn a_plan_names_backups_that_end_or_fail_and_options_that_cannot_change() {
     };
     let plan = [("skep.backup.target", "/b"), ("skep.backup.schedule", "0 3 * * *"), ("skep.backup.before", "sync")];
     for (old, new, expected) in [
-        (with("db", &plan, ""), with("db", &[], ""), "the scheduled backups of volume data end"),
+        (with("db", &plan, ""), with("db", &[], ""), "scheduled backups of volume data will stop"),
         (with("db", &plan, ""), with("web", &plan, ""), "fail while db uses it too"),
         (with("db", &[], "/one"), with("db", &[], "/two"), "exists with other driver options"),
     ] {
@@ -317,8 +317,8 @@ fn a_plan_says_where_tasks_run_or_why_they_would_wait() {
     let on = |node: &str, name: &str, source| constrained(mounting(name, 1, &[source]), &format!("node.id=={node}"));
     for (specs, note, refusal) in [
         (vec![mounting("db", 1, &["db"])], "runs on host-node1 with its volume db", None),
-        (vec![mounting("web", 3, &["new"])], "new is one volume on each node", None),
-        (vec![mounting("web", 3, &["new-{{.Task.Slot}}"])], "one volume for each slot", None),
+        (vec![mounting("web", 3, &["new"])], "new is a separate volume on each node", None),
+        (vec![mounting("web", 3, &["new-{{.Task.Slot}}"])], "a separate volume for each replica", None),
         (vec![mounting("web", 1, &["/srv"])], "because it writes to /srv", None),
         (vec![on("node0", "db", "db")], "runs on host-node1", Some("skep volume move db NODE")),
         (

@@ -68,14 +68,14 @@ pub(super) fn check(stack: &str, settings: &SourceSettings) -> Result<(), Error>
     let is_inside = |path: &String| !path.starts_with('/') && path.split('/').all(|part| part != "..");
     let checks = [
         (settings.encoded_len() <= MAX_BYTES, "the settings are too long", "use at most 4 kB"),
-        (!server.contains('@'), "the address has a login, which all viewers would see", "use --credentials SECRET"),
+        (!server.contains('@'), "the URL contains credentials, which all viewers would see", "use --credentials SECRET"),
         (
             !server.is_empty() && is_plain(location, "?#"),
-            "invalid address of a repository",
+            "invalid repository URL",
             "use the one that begins with https://; Skep does not fetch over ssh",
         ),
-        (branch.chars().all(|c| c > ' '), "invalid name of a branch", "use one such as main"),
-        (paths.iter().all(is_inside), "a path leads out of the repository", "use one such as deploy/compose.yaml"),
+        (branch.chars().all(|c| c > ' '), "invalid branch name", "use one such as main"),
+        (paths.iter().all(is_inside), "a path points outside the repository", "use one such as deploy/compose.yaml"),
         (INTERVALS.contains(&duration(settings.interval_ns)), "invalid interval", "use 5s to 24h"),
         (is_plain(webhook_host, "/,*:"), "invalid host name of a webhook", "use one such as hooks.example.com"),
     ];

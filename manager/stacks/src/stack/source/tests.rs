@@ -65,11 +65,11 @@ fn settings_are_validated() {
     assert_eq!(settings::check("shop", &good), Ok(()));
     let with_url = |url: &str| SourceSettings { url: url.to_owned(), ..good.clone() };
     for (bad, expected) in [
-        (with_url("https://ada:sesame@git.example.com/shop.git"), "has a login"),
-        (with_url("git@git.example.com:shop.git"), "invalid address"),
-        (with_url("https://git.example.com/shop.git#main"), "invalid address"),
-        (with_url("file:///etc"), "invalid address"),
-        (SourceSettings { paths: vec!["a/../../b".to_owned()], ..good.clone() }, "out of the repository"),
+        (with_url("https://ada:sesame@git.example.com/shop.git"), "contains credentials"),
+        (with_url("git@git.example.com:shop.git"), "invalid repository URL"),
+        (with_url("https://git.example.com/shop.git#main"), "invalid repository URL"),
+        (with_url("file:///etc"), "invalid repository URL"),
+        (SourceSettings { paths: vec!["a/../../b".to_owned()], ..good.clone() }, "outside the repository"),
         (SourceSettings { interval_ns: -1, ..good.clone() }, "invalid interval"),
         (SourceSettings { webhook_host: "a.example,b.example".to_owned(), ..good.clone() }, "invalid host name"),
     ] {
