@@ -107,7 +107,7 @@ pub(super) async fn update(
 /// The settings without an effect, and why tasks would wait for their data or not see it.
 fn warnings(state: &State, spec: &validate::Valid<ServiceSpec>) -> Vec<String> {
     let found = skep_domain::volumes::check(state, &[&**spec]);
-    let waits = found.refusals.into_iter().map(|refusal| format!("tasks are pending: {}", refusal.text));
+    let waits = found.refusals.into_iter().map(|refusal| format!("tasks stay pending: {}", refusal.text));
     let of_data = waits.chain(found.warnings.into_iter().map(|warning| warning.text));
     let of_data = of_data.map(|text| format!("TaskTemplate.ContainerSpec.Mounts: {text}"));
     let old = state.service_named(&spec.annotations().name).map(|old| &**old);

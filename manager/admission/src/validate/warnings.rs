@@ -35,16 +35,16 @@ pub fn warnings(spec: &Valid<ServiceSpec>) -> Vec<String> {
     if !task.generic_resources.is_empty() {
         let kinds: Vec<&str> = task.generic_resources.iter().map(|r| r.kind.as_str()).collect();
         lines.push(format!(
-            "TaskTemplate.Resources.Reservations.GenericResources: no node has {}: the tasks wait",
+            "TaskTemplate.Resources.Reservations.GenericResources: no node has {}: tasks stay pending",
             kinds.join(", ")
         ));
     }
     let constraints = task.placement().constraints.iter();
     let concerns = constraints.filter_map(|text| Constraint::parse(text).ok()?.concern(text));
-    lines.extend(concerns.map(|why| format!("TaskTemplate.Placement.Constraints: tasks are pending: {why}")));
+    lines.extend(concerns.map(|why| format!("TaskTemplate.Placement.Constraints: tasks stay pending: {why}")));
     let missing = task.container().mounts.iter().filter_map(|mount| mount.missing_driver());
     lines.extend(missing.map(|driver| {
-        format!("TaskTemplate.ContainerSpec.Mounts: no node has the volume driver {driver}: the tasks wait; use local")
+        format!("TaskTemplate.ContainerSpec.Mounts: no node has the volume driver {driver}: tasks stay pending; use local")
     }));
     for descriptor in task.placement().spread.iter().filter(|descriptor| !is_spread(descriptor)) {
         lines.push(format!(
@@ -128,7 +128,7 @@ mod tests {
                 let options = [("max-file".to_owned(), "1".to_owned())].into();
                 t.log_driver = Some(Driver { name: "json-file".into(), options });
             }),
-            ("Constraints: tasks are pending: constraint `node.role==x` has an unknown role", |t| {
+            ("Constraints: tasks stay pending: constraint `node.role==x` has an unknown role", |t| {
                 t.placement = Some(Placement { constraints: vec!["node.role==x".to_owned()], ..Default::default() });
             }),
             ("DriverOpts: a without effect on network n", |t| {
