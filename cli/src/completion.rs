@@ -12,8 +12,9 @@ use skep_client::services::ServiceSpecExt as _;
 use skep_client::{Client, Filters};
 use skep_compose::NAMESPACE_LABEL;
 
-use crate::command_line::{self, NodeArgs};
+use crate::command_line;
 use crate::ui::output;
+use crate::node_flags::NodeArgs;
 
 /// The script sets this variable to the name of its shell.
 const VARIABLE: &str = "SKEP_COMPLETE";
@@ -104,7 +105,9 @@ async fn names(client: &Client, kind: Kind) -> Result<Vec<String>> {
     Ok(match kind {
         Kind::Service => services.await?.iter().map(|service| service.spec.name().to_owned()).collect(),
         Kind::Scale => services.await?.iter().map(|service| format!("{}=", service.spec.name())).collect(),
-        Kind::Stack => services.await?.into_iter().filter_map(|service| service.spec.labels?.remove(NAMESPACE_LABEL)).collect(),
+        Kind::Stack => {
+            services.await?.into_iter().filter_map(|service| service.spec.labels?.remove(NAMESPACE_LABEL)).collect()
+        }
         Kind::Volume => volumes.await?.volumes.into_iter().map(|volume| volume.name).collect(),
         Kind::VolumeMount => volumes.await?.volumes.into_iter().map(|volume| volume.name + ":").collect(),
         Kind::Node => client.nodes().list(&all).await?.iter().map(|node| node.hostname().to_owned()).collect(),

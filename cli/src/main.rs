@@ -17,8 +17,10 @@ mod platform;
 mod reference;
 mod ui;
 mod user_config;
+mod node_flags;
 
 use std::process::ExitCode;
+use std::ffi::OsString;
 
 use anyhow::{Context as _, Result, ensure};
 use skep_client::Client;
@@ -127,8 +129,9 @@ fn run(cli: Cli) -> Result<ExitCode> {
             // A client that comes over ssh means this machine, whichever context the user has selected here.
             let is_relay = matches!(command, Command::System(commands::system::Command::DialStdio));
             let node = if is_relay { cli.node.or_default_host() } else { cli.node };
+            let node_flags = node.clone().flags();
             let client = Client::new(node.address()?).on_warning(ui::output::warning);
-            runtime()?.block_on(run_on_node(&client, command))
+            runtime()?.block_on(run_on_node(&client, command, &node_flags))
         }
     }
 }
@@ -137,8 +140,8 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-/// Runs a command that needs a node.
-async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
+/// Runs a command that needs a node. With `node_flags`, a child process reaches the same node.
+async fn run_on_node(client: &Client, command: Command, node_flags: &[OsString]) -> Result<ExitCode> {
     match command {
         Command::Swarm(command) => commands::swarm::run(client, command).await?,
         Command::Node(command) => commands::node::run(client, command).await?,
@@ -158,8 +161,8 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Network(command) => commands::network::run(client, command).await?,
         Command::Image(command) => commands::image::run(client, command).await?,
         Command::Build(args) => drop(builder::run(client, *args).await?),
-        Command::Container(command) => return commands::container::run(client, command).await,
-        Command::Lifecycle(command) => return commands::container::lifecycle::run(client, command).await,
+        Command::Container(command) => return commands::container::run(client, command, node_flags).await,
+        Command::Lifecycle(command) => return commands::container::lifecycle::run(client, command, node_flags).await,
         Command::Volume(command) => commands::volume::run(client, command).await?,
         Command::Secret(command) => commands::secret::run(client, client.secrets(), command).await?,
         Command::Config(command) => commands::secret::run(client, client.configs(), command).await?,

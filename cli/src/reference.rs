@@ -68,7 +68,8 @@ impl Page {
 }
 
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
-    let mut arguments: Vec<&Arg> = arguments.filter(|argument| !argument.is_hide_set() && argument.get_id() != "help").collect();
+    let mut arguments: Vec<&Arg> =
+        arguments.filter(|argument| !argument.is_hide_set() && argument.get_id() != "help").collect();
     arguments.sort_by_key(|argument| !argument.is_positional());
     let rows: String = arguments.into_iter().map(row).collect();
     if rows.is_empty() { rows } else { format!("| Argument | Meaning |\n|---|---|\n{rows}") }

@@ -15,12 +15,13 @@ use tokio::net::TcpStream;
 use tokio::process::{ChildStdin, Command};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
-use tokio_rustls::rustls::pki_types::{CertificateDer, InvalidDnsNameError, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{self, ClientConfig, RootCertStore};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{Error, Result};
+use crate::error::ConnectError;
 
 /// Default address of the node.
 pub const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
@@ -49,38 +50,6 @@ pub enum AddressError {
     /// The remote shell would interpret characters of the path.
     #[error("the socket path {0:?} may only have letters, digits and / . _ -")]
     SocketPath(String),
-}
-
-/// Why there is no connection to a node.
-#[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
-    /// The socket or the TLS handshake has failed.
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    /// The node has not answered in time.
-    #[error(transparent)]
-    Timeout(#[from] tokio::time::error::Elapsed),
-    /// No certificate can have the host's name.
-    #[error(transparent)]
-    Name(#[from] InvalidDnsNameError),
-    /// A file with certificates is missing or damaged.
-    #[error("can't read a certificate from {}", .0.display())]
-    Certificate(PathBuf, #[source] pem::Error),
-    /// A certificate can't serve as a CA.
-    #[error("invalid certificate in {}", .0.display())]
-    Authority(PathBuf, #[source] rustls::Error),
-    /// The file with the key is missing or damaged.
-    #[error("can't read a private key from {}", .0.display())]
-    Key(PathBuf, #[source] pem::Error),
-    /// The key belongs to another certificate.
-    #[error("the client certificate does not match its key")]
-    KeyMismatch(#[source] rustls::Error),
-    /// The server has not proved that it is a manager of the token's swarm.
-    #[error("it is not a manager of the swarm that has made this token, so the token was not sent")]
-    OtherSwarm(#[source] io::Error),
-    /// The program `ssh` does not start.
-    #[error("ssh can't be run")]
-    Ssh(#[source] io::Error),
 }
 
 /// A byte stream to a node.

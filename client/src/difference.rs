@@ -98,7 +98,8 @@ fn compare_mounts(path: &str, old: &[Value], new: &[Value], found: &mut Vec<Diff
         Some(name) => format!("{} at {}", text(name), target(mount)),
         None => text(&compact(mount)),
     };
-    let only = |these: &[Value], others| these.iter().filter(|element| twin(others, element).is_none()).map(shown).collect();
+    let only =
+        |these: &[Value], others| these.iter().filter(|element| twin(others, element).is_none()).map(shown).collect();
     let [removed, added]: [Vec<String>; 2] = [only(old, new), only(new, old)];
     compare_items(path, &removed, &added, found);
     for (before, after) in old.iter().filter_map(|before| Some((before, twin(new, before)?))) {

@@ -1,11 +1,14 @@
 //! The errors of a request.
 
+use std::path::PathBuf;
+use std::io;
+
 use http::StatusCode;
 use skep_common::Hinted;
 use skep_common::phrases::OUT_OF_SEQUENCE;
+use tokio_rustls::rustls::pki_types::{InvalidDnsNameError, pem};
+use tokio_rustls::rustls;
 
-use crate::ConnectError;
-use crate::response::MAX_RESPONSE;
 
 /// The result of a request.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -61,9 +64,9 @@ pub enum Error {
         /// The node's address as the user wrote it.
         host: String,
     },
-    /// A response that is read into memory exceeds the limit.
-    #[error("the response is larger than {} MiB", MAX_RESPONSE >> 20)]
-    TooLarge,
+    /// A response that is read into memory exceeds this number of bytes.
+    #[error("the response is larger than {} MiB", .0 >> 20)]
+    TooLarge(usize),
     /// The response is not JSON, or does not have the expected type.
     #[error("the response of {host} to {path} is not {}", if source.is_data() { "valid" } else { "JSON" })]
     Decode {
@@ -162,6 +165,38 @@ fn no_node() -> Hinted {
 fn cannot_connect(host: &str) -> Hinted {
     let message = format!("Cannot connect to the Skep daemon at {host}");
     Hinted::new(message, "Is the skep daemon running? `--host` names the node to connect to.")
+}
+
+/// Why there is no connection to a node.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The socket or the TLS handshake has failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The node has not answered in time.
+    #[error(transparent)]
+    Timeout(#[from] tokio::time::error::Elapsed),
+    /// No certificate can have the host's name.
+    #[error(transparent)]
+    Name(#[from] InvalidDnsNameError),
+    /// A file with certificates is missing or damaged.
+    #[error("can't read a certificate from {}", .0.display())]
+    Certificate(PathBuf, #[source] pem::Error),
+    /// A certificate can't serve as a CA.
+    #[error("invalid certificate in {}", .0.display())]
+    Authority(PathBuf, #[source] rustls::Error),
+    /// The file with the key is missing or damaged.
+    #[error("can't read a private key from {}", .0.display())]
+    Key(PathBuf, #[source] pem::Error),
+    /// The key belongs to another certificate.
+    #[error("the client certificate does not match its key")]
+    KeyMismatch(#[source] rustls::Error),
+    /// The server has not proved that it is a manager of the token's swarm.
+    #[error("it is not a manager of the swarm that has made this token, so the token was not sent")]
+    OtherSwarm(#[source] io::Error),
+    /// The program `ssh` does not start.
+    #[error("ssh can't be run")]
+    Ssh(#[source] io::Error),
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ mod response;
 
 pub mod access;
 pub mod backups;
+pub mod binary;
 pub mod build;
 pub mod containers;
 pub mod difference;
@@ -24,7 +25,6 @@ pub mod lines;
 pub mod networks;
 pub mod nodes;
 pub mod notifications;
-pub mod binary;
 pub mod revisions;
 pub mod routes;
 pub mod secrets;
@@ -38,8 +38,8 @@ pub mod volumes;
 
 use http::Method;
 
-pub use connect::{AddressError, Certificates, ConnectError, DEFAULT_HOST, NodeAddress, Secret, SshAddress, Stream};
-pub use error::{Error, OrNone, Result, rename_commands};
+pub use connect::{AddressError, Certificates, DEFAULT_HOST, NodeAddress, Secret, SshAddress, Stream};
+pub use error::{ConnectError, Error, OrNone, Result, rename_commands};
 pub use filters::{FilterError, Filters};
 pub use logs::LogOptions;
 pub use request::{Connection, Request, escape};

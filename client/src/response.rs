@@ -19,7 +19,7 @@ use crate::{Error, Result};
 const MAX_LINE: usize = 1 << 20;
 
 /// Maximum size of a response that is not a stream, in bytes.
-pub(crate) const MAX_RESPONSE: usize = 256 << 20;
+const MAX_RESPONSE: usize = 256 << 20;
 
 /// The body of a response, as it arrives.
 pub type ByteStream = BoxStream<'static, Result<Bytes>>;
@@ -114,7 +114,7 @@ impl Response {
         while let Some(piece) = pieces.try_next().await? {
             all.extend_from_slice(&piece);
             if all.len() > MAX_RESPONSE {
-                return Err(Error::TooLarge);
+                return Err(Error::TooLarge(MAX_RESPONSE));
             }
         }
         Ok(all.freeze())

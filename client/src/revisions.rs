@@ -7,7 +7,8 @@ use serde_json::json;
 use skep_common::labels::REPLICAS;
 use skep_model::docker::ServiceSpec;
 use skep_model::service::{Revision, Service};
-use skep_model::stack::{StackAction, StackChange, StackDetails, StackObjectKind};
+use skep_model::stack::StackDetails;
+use skep_model::revision::{StackAction, StackChange, StackObjectKind};
 
 use crate::difference::{Difference, differences};
 use crate::services::{ContainerSpecExt as _, ServiceSpecExt as _};
@@ -41,13 +42,15 @@ pub struct ChangedValues {
 impl ServiceHistories {
     /// Reads the histories of those of the stack's `services` that its revisions have updated.
     pub async fn read(client: &Client, stack: &StackDetails, services: &[Service]) -> Result<Self> {
-        let updates = stack.revisions.iter().flat_map(|revision| &revision.changes).filter(|change| updates_service(change));
+        let updates =
+            stack.revisions.iter().flat_map(|revision| &revision.changes).filter(|change| updates_service(change));
         let updated: Vec<&str> = updates.map(|change| change.name.as_str()).collect();
         let read = |service: &Service| {
             let (id, name) = (service.id.clone(), service.spec.name().to_owned());
             async move { Ok((name, client.services().history(&id).await.or_none()?.unwrap_or_default())) }
         };
-        let requests: Vec<_> = services.iter().filter(|service| updated.contains(&service.spec.name())).map(read).collect();
+        let requests: Vec<_> =
+            services.iter().filter(|service| updated.contains(&service.spec.name())).map(read).collect();
         stream::iter(requests).buffer_unordered(PARALLEL_REQUESTS).try_collect().await.map(Self)
     }
 
@@ -148,7 +151,12 @@ mod tests {
     use super::*;
 
     fn lines(found: &[Difference]) -> Vec<String> {
-        found.iter().map(|difference| format!("{}: {difference}", difference.path.trim_start_matches("TaskTemplate.ContainerSpec."))).collect()
+        found
+            .iter()
+            .map(|difference| {
+                format!("{}: {difference}", difference.path.trim_start_matches("TaskTemplate.ContainerSpec."))
+            })
+            .collect()
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The host names of services.
 
-use skep_model::routes::{HttpRoute, LocalCa, DashboardRequest, DashboardService, RouteSettings};
+use skep_model::routes::{DashboardRequest, DashboardService, HttpRoute, LocalCa, RouteSettings};
 
 use crate::{Client, Result, escape};
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_api::{Api, History, HistoryQuery, Series};
-use skep_proto::time::UnixTime;
 use skep_domain::autoscaling::{HISTORY, PERIOD, PeriodMetrics, ServiceLoad};
+use skep_proto::time::UnixTime;
 
 use crate::node::Node;
 

@@ -51,7 +51,12 @@ async fn remove_build_cache(store: Arc<Store>) -> anyhow::Result<()> {
     let remove = move || anyhow::Ok((store.prune_cache_mounts()?, store.prune_cache(|_| false, 0)?));
     let (mounts, pruned) = spawn_blocking(remove).await??;
     if mounts > 0 || !pruned.keys.is_empty() {
-        tracing::info!(mounts, entries = pruned.keys.len(), bytes = pruned.bytes, "build cache removed under disk pressure");
+        tracing::info!(
+            mounts,
+            entries = pruned.keys.len(),
+            bytes = pruned.bytes,
+            "build cache removed under disk pressure"
+        );
     }
     Ok(())
 }

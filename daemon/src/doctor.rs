@@ -6,7 +6,7 @@ use skep_doctor::{Finding, NeededPort, Protocol, Settings, Severity};
 use skep_net_plan::Ipv4Net;
 
 use crate::config::{self, Config, Options};
-use crate::{addresses, member, new_cluster, node_ports};
+use crate::{addresses, new_cluster, node_ports};
 
 /// The MTU of bridge networks without another one in the settings.
 const BRIDGE_MTU: u32 = 1500;
@@ -30,7 +30,7 @@ pub(crate) fn log(config: &Config) {
 fn settings(config: &Config) -> Settings {
     let listen = config.swarm.listen.parse::<SocketAddr>().map_or(addresses::PORT, |address| address.port());
     let data_path = match config.swarm.data_path_port {
-        0 => member::VXLAN_PORT,
+        0 => addresses::VXLAN_PORT,
         port => port,
     };
     let mut ports = vec![

@@ -150,7 +150,8 @@ mod tests {
             leftover,
             references: Vec::new(),
         };
-        select(policy, DiskSpace { size: 100, used, is_under_pressure }, images.iter().map(image).collect(), now).join(" ")
+        select(policy, DiskSpace { size: 100, used, is_under_pressure }, images.iter().map(image).collect(), now)
+            .join(" ")
     }
 
     #[test]

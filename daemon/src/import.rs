@@ -6,6 +6,7 @@
 use std::time::SystemTime;
 
 use serde_json::Value;
+use skep_admission::validate;
 use skep_api::ApiError;
 use skep_api::backends::{Import, ObjectKind, Refused};
 use skep_manager::ca::RootCa;
@@ -15,7 +16,6 @@ use skep_proto::v1::{
     Secret, Service, ServiceSpec, object,
 };
 use skep_state::State;
-use skep_admission::validate;
 
 use crate::addresses;
 use crate::data_dir::swarm_record;

@@ -6,16 +6,17 @@
 
 mod addresses;
 mod autoscaling;
+mod backends;
 pub mod backup;
+mod binary;
 pub mod config;
 mod data_dir;
+mod disk_pressure;
 pub mod doctor;
-mod backends;
 mod followed_tags;
 pub mod halt;
 mod host;
 pub mod identity;
-mod disk_pressure;
 mod image_cleaner;
 mod import;
 mod listeners;
@@ -26,7 +27,6 @@ mod new_cluster;
 mod node;
 mod node_ports;
 mod pem;
-mod binary;
 mod servers;
 
 use std::path::PathBuf;
@@ -38,16 +38,16 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use binary::{RESTART_STATUS, version};
 pub use config::{Config, LogFormat, Options};
 pub use import::review as review_import;
-pub use binary::{RESTART_STATUS, version};
 pub use skep_doctor::{Finding, Severity};
 
 use backends::{ClusterBackend, InfoBackend, LogsBackend};
+use binary::BinaryFile;
 use host::docker_paths::DockerPaths;
 use node::Node;
-use binary::BinaryFile;
-use skep_api::{Api, ClientOrigin, EventHub, MetricsState, Gate, Images, Swarm, UsageHistory, routes};
+use skep_api::{Api, ClientOrigin, EventHub, Gate, Images, MetricsState, Swarm, UsageHistory, routes};
 
 /// Version of this binary.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -123,7 +123,8 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         Images::new(engine.clone(), Arc::clone(node.registries()), Arc::clone(&cluster) as _, Arc::clone(&events));
     let usage = UsageHistory::default();
     let gate = Gate::new(&swarm, Arc::clone(&cluster) as _);
-    let metrics = MetricsState { meter: node.meter(), node: Arc::clone(&info) as _, manager: Arc::clone(&cluster) as _ };
+    let metrics =
+        MetricsState { meter: node.meter(), node: Arc::clone(&info) as _, manager: Arc::clone(&cluster) as _ };
     let engine_routes = routes::engine(&swarm, &images, &backups, usage.clone());
     let coordinator = Arc::new(backup::coordinator::Coordinator {
         node: Arc::clone(&node),

@@ -1,8 +1,6 @@
 //! The first objects of a new cluster. Pure: the caller generates the ids.
 
 use skep_manager::ca::{self, RootCa};
-use skep_plan::defaults;
-use skep_plan::validate;
 use skep_proto::formats;
 use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::time::duration_ns;
@@ -12,7 +10,9 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 
+use skep_admission::validate;
 use skep_api::ApiError;
+use skep_domain::defaults;
 
 const VXLAN_PORT: u32 = 4789;
 /// The address pool from which networks get their subnets, and the prefix length of each subnet.

@@ -90,7 +90,8 @@ async fn reset_network(
         let flows: HashSet<Flow> = flows.filter(|flow| addresses.contains(&flow.source.ip())).collect();
         let addresses: Vec<_> = addresses.into_iter().collect();
         let sockets = || io::Result::Ok((FrameSocket::for_destinations(lost::LINK, &addresses)?, RawSocket::open()?));
-        let sockets = Namespace::open(&balancer).and_then(|namespace| namespace.run(sockets)).map_err(io::Error::other)??;
+        let sockets =
+            Namespace::open(&balancer).and_then(|namespace| namespace.run(sockets)).map_err(io::Error::other)??;
         io::Result::Ok((tracker, balanced, flows, sockets))
     };
     let (mut tracker, mut balanced, mut flows, (frames, raw)) = spawn_blocking(open).await??;
@@ -119,7 +120,8 @@ async fn reset_network(
 
 /// The established TCP connections of a namespace from or to these addresses.
 fn connections(namespace: &Path, addresses: &Addresses) -> io::Result<(conntrack::Socket, Vec<Entry>)> {
-    let is_lost = |entry: &Entry| [entry.original, entry.reply].iter().any(|flow| addresses.contains(&flow.source.ip()));
+    let is_lost =
+        |entry: &Entry| [entry.original, entry.reply].iter().any(|flow| addresses.contains(&flow.source.ip()));
     let list = || {
         let (mut tracker, mut found) = (conntrack::Socket::open(&Namespace::open(namespace)?)?, Vec::new());
         for v6 in addresses.iter().map(IpAddr::is_ipv6).collect::<BTreeSet<_>>() {

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::{Cluster, eventually, artifact, shell_archive};
+use crate::{Cluster, artifact, eventually, shell_archive};
 
 /// The name of the stack.
 pub const NAME: &str = "notes";

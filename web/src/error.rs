@@ -2,14 +2,10 @@
 
 use std::time::Duration;
 
-use axum::response::{IntoResponse, Response};
 use futures::FutureExt as _;
 use http::StatusCode;
-use maud::{Markup, Render};
 
-use crate::extract::Need;
-use crate::view::layout::{Screen, Section};
-use crate::view::parts::failure;
+use crate::need::Need;
 
 /// Longer than an election.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(15);
@@ -38,9 +34,11 @@ pub(crate) enum Error {
 }
 
 impl Error {
-    fn status(&self) -> StatusCode {
+    pub(crate) fn status(&self) -> StatusCode {
         match self {
-            Self::Api(error) => error.status().filter(|status| status.as_u16() >= 400).unwrap_or(StatusCode::BAD_GATEWAY),
+            Self::Api(error) => {
+                error.status().filter(|status| status.as_u16() >= 400).unwrap_or(StatusCode::BAD_GATEWAY)
+            }
             Self::Timeout | Self::Uncertain => StatusCode::GATEWAY_TIMEOUT,
             Self::NoScreen => StatusCode::NOT_FOUND,
             Self::Lacks(_) => StatusCode::FORBIDDEN,
@@ -56,24 +54,6 @@ impl Error {
     /// The message with its causes and hints.
     pub(crate) fn text(&self) -> String {
         skep_common::inline_hints(&skep_common::error_chain(self))
-    }
-}
-
-impl Render for Error {
-    fn render(&self) -> Markup {
-        failure(&self.text())
-    }
-}
-
-impl IntoResponse for Error {
-    fn into_response(self) -> Response {
-        let title = match self.status() {
-            StatusCode::NOT_FOUND => "Not found",
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => "Not allowed",
-            StatusCode::BAD_REQUEST => "Not possible",
-            _ => "No response",
-        };
-        (self.status(), Screen::new(Section::None, title, self.render())).into_response()
     }
 }
 

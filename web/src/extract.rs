@@ -3,9 +3,10 @@
 use axum::extract::FromRequestParts;
 use http::request::Parts;
 use serde::de::DeserializeOwned;
-use skep_model::access::{CallerIdentity, TokenRights, TokenRole};
+use skep_model::access::CallerIdentity;
 
 use crate::error::{Error, Result};
+use crate::need::Need;
 
 /// The parameters of the address. Unlike axum's extractor, it refuses them with a screen.
 pub(crate) struct Query<T>(pub(crate) T);
@@ -18,31 +19,6 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// What a part of a screen needs beyond the right to view.
-#[derive(Clone, Copy, Debug, strum::Display)]
-pub(crate) enum Need {
-    #[strum(to_string = "the right to read logs")]
-    Logs,
-    #[strum(to_string = "rights for all stacks")]
-    AllStacks,
-    #[strum(to_string = "the role admin")]
-    Admin,
-    #[strum(to_string = "the role admin for all stacks")]
-    SwarmAdmin,
-}
-
-impl Need {
-    fn is_met(self, rights: &TokenRights) -> bool {
-        let is_admin = rights.role == TokenRole::Admin;
-        match self {
-            Self::Logs => rights.logs || is_admin,
-            Self::AllStacks => rights.all_stacks,
-            Self::Admin => is_admin,
-            Self::SwarmAdmin => is_admin && rights.all_stacks,
-        }
-    }
-}
-
 /// Who looks at a screen. `None`: the manager has not said it.
 #[derive(Clone, Debug)]
 pub(crate) struct Viewer(pub(crate) Option<CallerIdentity>);
@@ -51,6 +27,10 @@ impl Viewer {
     /// Leaves out a request that would be refused. The audit log stores each refusal, and a screen would add one every
     /// ten seconds.
     pub(crate) async fn ask<T>(&self, need: Need, request: impl Future<Output = Result<T>>) -> Result<T> {
-        if self.0.as_ref().is_none_or(|caller| need.is_met(&caller.rights)) { request.await } else { Err(Error::Lacks(need)) }
+        if self.0.as_ref().is_none_or(|caller| need.is_met(&caller.rights)) {
+            request.await
+        } else {
+            Err(Error::Lacks(need))
+        }
     }
 }

@@ -16,13 +16,15 @@ mod actions;
 mod assets;
 mod error;
 mod extract;
-mod metrics;
 mod live;
 mod login;
 mod logs;
+mod metrics;
 mod screens;
 mod terminal;
 mod view;
+mod need;
+mod queries;
 
 use std::io;
 use std::sync::Arc;

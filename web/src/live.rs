@@ -43,7 +43,10 @@ fn health(client: Client) -> impl Stream<Item = Option<bool>> {
         let services = report.as_ref().map_or(0, |report| report.totals.services as u32);
         let pause = (INTERVAL_PER_SERVICE * services).clamp(HEALTH_INTERVAL, MAX_HEALTH_INTERVAL);
         let now = report.map(|report| {
-            let kinds = report.conditions.into_iter().map(|condition| (condition.object.id, condition.kind, condition.severity));
+            let kinds = report
+                .conditions
+                .into_iter()
+                .map(|condition| (condition.object.id, condition.kind, condition.severity));
             (report.current, report.totals, kinds.collect::<Vec<_>>())
         });
         Some((now.as_ref().map(|_| before.is_some() && before != now), (client, now, pause)))

@@ -21,11 +21,11 @@ use skep_model::service::Service;
 use crate::error::{Error, Result, optional, required};
 use crate::extract::Query;
 use crate::live::{message, until_lost};
-use crate::screens::services::of_stack;
 use crate::view::health::is_away;
 use crate::view::link::task_name;
 use crate::view::parts::sentence;
 use crate::view::range::Range;
+use crate::queries::services_of_stack;
 
 /// The earlier lines of each task, unless the user searches.
 const TAIL: u64 = 500;
@@ -97,7 +97,8 @@ pub(crate) async fn follow(
 /// A JSON list of names. The API waits silently for the lines of these nodes. `None`: the manager does not answer.
 async fn absent_nodes(client: &Client) -> Option<String> {
     let conditions = required(client.swarm().health()).await.ok()?.conditions;
-    let names: BTreeSet<_> = conditions.iter().filter(|condition| is_away(condition)).map(|condition| &condition.object.name).collect();
+    let names: BTreeSet<_> =
+        conditions.iter().filter(|condition| is_away(condition)).map(|condition| &condition.object.name).collect();
     serde_json::to_string(&names).ok()
 }
 
@@ -122,7 +123,7 @@ pub(crate) async fn download(
 pub(crate) async fn services(client: &Client, of: &str) -> Result<Vec<Service>> {
     match of.split_once('/') {
         Some(("service", name)) => Ok(vec![client.services().get(name).await?]),
-        Some(("stack", name)) => of_stack(client, &client.stacks().get(name).await?.name).await,
+        Some(("stack", name)) => services_of_stack(client, &client.stacks().get(name).await?.name).await,
         _ => Err(Error::Refused("choose a stack or a service".to_owned())),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skep_common::labels::{PROGRAM, BINARY_PATH};
+use skep_common::labels::{BINARY_PATH, PROGRAM};
 use skep_engine::TaskContainer;
 use skep_proto::v1::{Mount, MountType};
 

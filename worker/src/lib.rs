@@ -37,6 +37,7 @@
 
 pub mod assignments;
 mod attachments;
+mod binary;
 mod boot;
 mod connector;
 mod facts;
@@ -52,7 +53,6 @@ pub mod pace;
 mod peer_calls;
 mod peers;
 mod ports;
-mod binary;
 pub mod registration;
 pub mod reports;
 mod router;
@@ -66,6 +66,7 @@ mod task_agent;
 mod transfer;
 mod translate;
 mod volumes;
+mod floating_voter;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -234,8 +235,8 @@ impl Worker {
             },
             removed_nodes: RemovedNodes::load(config.run_dir.join(REMOVED_NODES)),
             peer_sources: PeerSources::load(config.run_dir.join(PEER_SOURCES)),
-            voter: floating::Voter::load(config.node_id.clone(), config.run_dir.join(FLOATING_VOTE)),
-            floating: floating::FloatingLoop::default(),
+            voter: floating_voter::Voter::load(config.node_id.clone(), config.run_dir.join(FLOATING_VOTE)),
+            floating: state::FloatingLoop::default(),
             is_first_since_boot,
             waiting: parking_lot::Mutex::default(),
             adopted: AtomicBool::new(false),
@@ -264,7 +265,7 @@ impl Worker {
             fails: Arc::default(),
         };
         let (others, lost) = (watch::Sender::default(), watch::Sender::default());
-        worker.0.floating.start(Arc::clone(&worker.0), config.floating_hook, Arc::clone(&router.fails));
+        floating::start(Arc::clone(&worker.0), config.floating_hook, Arc::clone(&router.fails));
         let nodes = reachability::watch(worker.0.link.connected.subscribe(), others.subscribe(), lost.clone());
         let (peers, sources) = (watch::Sender::default(), worker.0.peer_sources.subscribe());
         let introduce = introductions::introduce(
@@ -283,7 +284,7 @@ impl Worker {
         let background: [BoxFuture<'static, ()>; _] = [
             Box::pin(moves.run(assigned.subscribe(), worker.0.link.connected.subscribe())),
             Box::pin(volumes::report(worker.0.engine.volumes().clone(), worker.0.facts.clone())),
-            Box::pin(images::damage::watch(Arc::clone(&worker.0))),
+            Box::pin(images::damage::watch(Arc::clone(&worker.0.images), worker.0.facts.clone(), worker.0.assigned.subscribe())),
             Box::pin(configure_network),
             Box::pin(introduce),
             Box::pin(nodes),

@@ -13,12 +13,12 @@ use tokio_util::task::TaskTracker;
 use crate::assignments::Assignments;
 use crate::connector::Connector;
 use crate::facts::Facts;
-use crate::floating::{FloatingLoop, Voter};
 use crate::images::Images;
 use crate::moves::Moves;
 use crate::peers::introductions::PeerSources;
 use crate::peers::removed_nodes::RemovedNodes;
 use crate::statuses::Statuses;
+use crate::floating_voter::Voter;
 
 pub(crate) struct WorkerState {
     pub(crate) connector: Arc<dyn Connector>,
@@ -82,5 +82,21 @@ impl ManagerSession {
         if reason.is_some() && former.as_deref() != reason {
             tracing::error!(reason, "the managers refuse this node");
         }
+    }
+}
+
+/// The task that takes and renews the address. It outlives the other parts of a daemon that stops.
+#[derive(Default)]
+pub(crate) struct FloatingLoop {
+    pub(crate) stop: CancellationToken,
+    pub(crate) task: TaskTracker,
+}
+
+impl FloatingLoop {
+    /// Renews the address for the last time. It then expires, unless the next daemon renews it in time.
+    pub(crate) async fn stop(&self) {
+        self.stop.cancel();
+        self.task.close();
+        self.task.wait().await;
     }
 }

@@ -106,7 +106,10 @@ fn ls(args: &ListArgs) -> Result<()> {
     let current = current()?;
     let mut table = Table::new(&contexts);
     table.column("Name", "NAME", |context| &context.name).essential();
-    table.column("Current", "CURRENT", |context| (context.name == current).then_some("*")).essential().tone(|_| Tone::Good);
+    table
+        .column("Current", "CURRENT", |context| (context.name == current).then_some("*"))
+        .essential()
+        .tone(|_| Tone::Good);
     table.column("Description", "DESCRIPTION", |context| context.description()).low_priority();
     table.column("DockerEndpoint", "DOCKER ENDPOINT", |context| context.host()).shortens_to(24);
     table.print(args)

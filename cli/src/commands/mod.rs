@@ -6,6 +6,7 @@ pub(crate) mod container;
 pub(crate) mod context;
 #[cfg(target_os = "linux")]
 pub(crate) mod daemon;
+pub(crate) mod dashboard;
 #[cfg(target_os = "linux")]
 pub(crate) mod doctor;
 pub(crate) mod image;
@@ -16,7 +17,6 @@ pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod notify;
-pub(crate) mod dashboard;
 pub(crate) mod route;
 pub(crate) mod secret;
 pub(crate) mod service;

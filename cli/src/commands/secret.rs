@@ -114,9 +114,19 @@ async fn users_of(client: &Client, kind: ObjectKind, object: &Secret) -> Result<
     for service in client.services().list(&Filters::default()).await? {
         let Some(container) = service.spec.container() else { continue };
         let used = if kind == ObjectKind::Secret {
-            container.secrets.iter().flatten().find(|secret| secret.secret_name.as_ref() == name).map(|secret| &secret.secret_id)
+            container
+                .secrets
+                .iter()
+                .flatten()
+                .find(|secret| secret.secret_name.as_ref() == name)
+                .map(|secret| &secret.secret_id)
         } else {
-            container.configs.iter().flatten().find(|config| config.config_name.as_ref() == name).map(|config| &config.config_id)
+            container
+                .configs
+                .iter()
+                .flatten()
+                .find(|config| config.config_name.as_ref() == name)
+                .map(|config| &config.config_id)
         };
         let Some(version) = used else { continue };
         let is_job =

@@ -260,8 +260,10 @@ impl App {
     }
 
     fn refresh(&mut self) {
-        let mut rows =
-            self.parent.as_ref().map_or_else(|| rows::of_tab(&self.observed, self.tab), |service| self.tasks_of(service));
+        let mut rows = self
+            .parent
+            .as_ref()
+            .map_or_else(|| rows::of_tab(&self.observed, self.tab), |service| self.tasks_of(service));
         rows.retain(|row| [&row.name, &row.node, &row.state].iter().any(|text| contains(text, &self.filter)));
         rows::sort(&mut rows, self.sort);
         let chosen = rows.iter().position(|row| Some(&row.id) == self.chosen.as_ref());

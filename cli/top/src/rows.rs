@@ -219,9 +219,11 @@ fn local_row(name: &str, containers: usize) -> ListRow {
 
 fn tasks(observed: &Observed) -> Vec<ListRow> {
     let inventory = &observed.inventory.value;
-    let services: HashMap<_, _> = inventory.services.iter().map(|service| (service.id.as_str(), service.spec.name())).collect();
+    let services: HashMap<_, _> =
+        inventory.services.iter().map(|service| (service.id.as_str(), service.spec.name())).collect();
     let nodes: HashMap<_, _> = inventory.nodes.iter().map(|node| (node.id(), node.hostname())).collect();
-    let mut containers: HashMap<_, _> = observed.usage.value.containers.iter().map(|container| (container.id.as_str(), container)).collect();
+    let mut containers: HashMap<_, _> =
+        observed.usage.value.containers.iter().map(|container| (container.id.as_str(), container)).collect();
     let mut by_age: Vec<_> = inventory.tasks.iter().collect();
     by_age.sort_by_key(|task| &task.created_at);
     let newest: BTreeMap<_, _> = by_age.iter().map(|task| ((&task.service_id, task.slot()), &task.id)).collect();

@@ -11,6 +11,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::Stream;
 use futures::future::BoxFuture;
+use skep_admission::access::Permit;
+use skep_admission::access::tokens::{Credential, Principal};
+use skep_admission::untrusted::PortFacts;
 use skep_common::token::TokenText;
 use skep_image::{Digest, ImageConfig};
 pub use skep_model::import::{ObjectKind, Refused};
@@ -28,9 +31,6 @@ use skep_registry::Distribution;
 use tokio::io::{AsyncRead, DuplexStream};
 use tokio::sync::watch;
 use tonic::Status;
-use skep_admission::access::tokens::{Credential, Principal};
-use skep_admission::access::Permit;
-use skep_admission::untrusted::PortFacts;
 
 use super::ApiError;
 

@@ -5,8 +5,8 @@ use std::fmt::Display;
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
+use skep_admission::access::Denial;
 use skep_model::ErrorBody;
-use skep_plan::access::Denial;
 use tonic::{Code, Status};
 
 /// A failed request.

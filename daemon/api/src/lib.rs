@@ -1,9 +1,9 @@
 //! The Docker Engine API, which the `docker` command, its SDKs and `skep` use.
 //!
-//! [`routes`] has the table of all routes. Each other module has the handlers of one resource. Handlers call the
-//! container engine and the image store directly, and the daemon through the traits in [`backends`]. [`convert`]
-//! converts between the API's objects and the cluster's messages. The daemon mounts [`routes`] in an [`Api`], and
-//! passes it to [`serve`].
+//! [`routes`] has the table of all routes. Below it, most modules have the handlers of one resource. Handlers call the
+//! container engine and the image store directly, and the daemon through the traits in [`backends`] and a [`Swarm`].
+//! At the bottom, `protocol` has what all requests share, and [`convert`] converts between the API's objects and the
+//! cluster's messages. The daemon mounts [`routes`] in an [`Api`], and passes it to [`serve`].
 //!
 //! # Walk: a request with a token
 //!
@@ -21,13 +21,12 @@
 #![forbid(unsafe_code)]
 
 mod access;
+pub mod backends;
 mod build;
-mod buildkit;
 mod containers;
 pub mod convert;
 mod errors;
 mod events;
-pub mod backends;
 mod forward;
 mod images;
 mod networks;
@@ -42,6 +41,8 @@ pub mod swarm;
 mod system;
 mod tasks;
 mod volumes;
+mod admission;
+mod swarm_handle;
 
 pub use access::gate::Gate;
 pub use errors::ApiError;
@@ -51,10 +52,10 @@ pub use images::{Images, distribution as image_distribution};
 pub use protocol::caller::ClientOrigin;
 pub use protocol::negotiate::{ApiVersion, MAX_VERSION, MIN_VERSION};
 pub use serve::{Api, serve, serve_metrics};
-pub use skep_model::history::{History, HistoryQuery, Series};
-pub use skep_model::binary::{ManagerFacts, BinaryFacts, BinaryVersion};
 pub use skep_admission::access::Permit;
-pub use swarm::state::Swarm;
-pub use system::metrics::MetricsState;
+pub use skep_model::binary::{BinaryFacts, BinaryVersion, ManagerFacts};
+pub use skep_model::history::{History, HistoryQuery, Series};
+pub use swarm_handle::Swarm;
 pub use system::binary::Binary;
+pub use system::metrics::MetricsState;
 pub use system::usage::UsageHistory;

@@ -9,10 +9,10 @@ use axum::response::Response;
 use bollard_stubs::models::{NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest};
 use http::StatusCode;
 use serde_json::{Map, Value, json};
+use skep_admission::access::{Denial, Permit};
 use skep_common::Hinted;
 use skep_common::labels;
 use skep_engine::{Engine, Error};
-use skep_plan::access::{Denial, Permit};
 use skep_proto::id::NetworkId;
 use skep_proto::v1;
 
@@ -303,7 +303,7 @@ pub(crate) async fn create(
     let name = spec.annotations.as_ref().map(|a| a.name.clone()).unwrap_or_default();
     let (predefined, bridges) = (local(&swarm).await, engine.networks().list());
     check_name(&name, predefined.iter().map(|n| n.name.as_str()).chain(bridges.iter().map(|n| n.name.as_str())))?;
-    warnings.extend(Some(skep_plan::validate::network_warnings(&spec)).filter(|text| !text.is_empty()));
+    warnings.extend(Some(skep_admission::validate::network_warnings(&spec)).filter(|text| !text.is_empty()));
     let request = v1::CreateNetworkRequest { spec: Some(spec), id: skep_proto::id::new() };
     let control = swarm.control().await?;
     // The subnet may still be used by tasks that are stopping on a network that was just removed.

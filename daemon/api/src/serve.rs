@@ -27,18 +27,18 @@ use tracing::Instrument;
 
 use super::backends::OtherNodes;
 use super::forward;
-use crate::access::connection::{Closable, ConnectionHandle};
 use crate::access::gate::Gate;
 use crate::protocol::caller::{Caller, ClientOrigin};
 use crate::protocol::json::UnknownFields;
 use crate::protocol::lists::ListTurns;
 use crate::protocol::negotiate;
 use crate::protocol::request_line::{Escaping, MAX_BUFFERED};
-use crate::routes::route::{Forwarding, Route};
-use crate::routes::target::Target;
 use crate::routes::{self, Routes};
 use crate::system::unsupported;
 use crate::{ApiError, ApiVersion, MetricsState};
+use crate::protocol::connection::{Closable, ConnectionHandle};
+use crate::protocol::target::Target;
+use crate::protocol::route::{Forwarding, Route};
 
 /// How long running requests may continue when the daemon stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -126,7 +126,8 @@ impl Api {
 
 /// Serves only `/metrics`, to everybody, until the future is dropped. Each connection has one request.
 pub async fn serve_metrics(metrics: MetricsState, mut listener: tokio::net::TcpListener) {
-    let (service, mut scrapes) = (TowerToHyperService::new(routes::public_metrics(metrics)), tokio::task::JoinSet::new());
+    let (service, mut scrapes) =
+        (TowerToHyperService::new(routes::public_metrics(metrics)), tokio::task::JoinSet::new());
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(SCRAPE_HEAD_TIMEOUT).max_buf_size(8 << 10).keep_alive(false);
     loop {

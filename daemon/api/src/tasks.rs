@@ -8,13 +8,13 @@ use axum::response::{IntoResponse, Response};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::header;
 use parking_lot::Mutex;
+use skep_domain::services::target;
 use skep_model::task::Task;
 use skep_proto::id::{OwnedId, OwnedNodeId, OwnedServiceId};
 use skep_proto::v1::{self, service_spec::Mode};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::Code;
-use skep_domain::services::target;
 
 use super::backends::Control;
 use super::{ApiError, Swarm, convert, networks};

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::history::file::{HistoryFile, INTERVAL};
 use crate::history::rates::{self, Counters};
 use crate::history::window::Window;
-use crate::prometheus::{self, ManagerMetrics, NodeMetrics, NodeIdentity};
+use crate::prometheus::{self, ManagerMetrics, NodeIdentity, NodeMetrics};
 use crate::reading::{self, ContainerReading, MachineReading};
 
 /// Rates over a shorter time are mostly noise.

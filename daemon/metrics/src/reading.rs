@@ -70,8 +70,11 @@ pub(crate) struct MachineReading {
 impl MachineReading {
     /// Blocks while the file system of `data_dir` hangs.
     pub(crate) fn read(data_dir: &Path) -> Self {
-        let (cpus, ticks) = KernelStats::current().map(|stats| (stats.cpu_time.len(), ticks(&stats.total))).unwrap_or_default();
-        let memory = |info: Meminfo| [info.mem_total.saturating_sub(info.mem_available.unwrap_or(info.mem_free)), info.mem_total];
+        let (cpus, ticks) =
+            KernelStats::current().map(|stats| (stats.cpu_time.len(), ticks(&stats.total))).unwrap_or_default();
+        let memory = |info: Meminfo| {
+            [info.mem_total.saturating_sub(info.mem_available.unwrap_or(info.mem_free)), info.mem_total]
+        };
         // As `df` counts: the blocks that are reserved for root are left out.
         let disk = |stats: StatVfs| {
             let used = stats.f_blocks.saturating_sub(stats.f_bfree);

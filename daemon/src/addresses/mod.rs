@@ -11,6 +11,8 @@ use skep_net_plan::{Config as LinkNames, Ipv4Net};
 
 pub(crate) use origins::{AddressSettings, Origins};
 
+/// The default VXLAN port.
+pub(crate) const VXLAN_PORT: u16 = 4789;
 /// The default port of managers.
 pub(crate) const PORT: u16 = 2377;
 
@@ -116,7 +118,10 @@ pub(crate) fn choose(
 /// The addresses from which other nodes keep confined containers away. Skep's own links are not reachable.
 pub(crate) fn reported() -> Vec<String> {
     let names = LinkNames::default();
-    let all = interfaces().into_iter().flatten().filter(|interface| !names.owns(&interface.name) && !is_node_only(interface.address));
+    let all = interfaces()
+        .into_iter()
+        .flatten()
+        .filter(|interface| !names.owns(&interface.name) && !is_node_only(interface.address));
     let sorted: BTreeSet<_> = all.map(|interface| interface.address).collect();
     sorted.iter().take(MAX_NODE_ADDRESSES).map(IpAddr::to_string).collect()
 }
@@ -263,7 +268,8 @@ pub(crate) fn subnets() -> Vec<String> {
     let routes = procfs::net::route().unwrap_or_default();
     let routed = routes.iter().filter_map(|route| subnet(&route.iface, route.destination, route.mask));
     let own: BTreeSet<Ipv4Net> = own.collect();
-    let routed: BTreeSet<Ipv4Net> = routed.filter(|subnet| subnet.prefix_len() >= skep_doctor::WIDEST_AVOIDED_ROUTE).collect();
+    let routed: BTreeSet<Ipv4Net> =
+        routed.filter(|subnet| subnet.prefix_len() >= skep_doctor::WIDEST_AVOIDED_ROUTE).collect();
     own.iter().chain(routed.difference(&own)).take(MAX_SUBNETS).map(Ipv4Net::to_string).collect()
 }
 

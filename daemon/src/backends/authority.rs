@@ -2,14 +2,14 @@
 
 use futures::future::BoxFuture;
 use ring::rand::SystemRandom;
+use skep_admission::access::Permit;
+use skep_admission::access::tokens::{Credential, Principal, authenticate};
 use skep_api::ApiError;
 use skep_api::backends::Authority;
 use skep_common::Hinted;
 use skep_common::token::TokenText;
 use skep_proto::id::AuditEntryId;
 use skep_proto::v1::Rights;
-use skep_admission::access::tokens::{Credential, Principal, authenticate};
-use skep_admission::access::Permit;
 
 use super::cluster::ClusterBackend;
 

@@ -80,7 +80,7 @@ impl NodeInfo for InfoBackend {
     fn port_warnings(&self, remote: Option<String>) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
             match self.0.member() {
-                Some(member) => crate::node_ports::warnings(&member, remote).await,
+                Some(member) => crate::member::port_warnings::warnings(&member, remote).await,
                 None => Vec::new(),
             }
         })

@@ -14,4 +14,3 @@ pub(crate) use cluster::ClusterBackend;
 pub(crate) use events::{EventsBackend, reloaded};
 pub(crate) use info::InfoBackend;
 pub(crate) use logs::LogsBackend;
-pub(crate) use swarm_images::in_process;

@@ -1,9 +1,9 @@
 //! Asks all nodes about the ports and paths that a service needs: who uses the ports, and what each node lacks.
 
+use skep_admission::untrusted::{self, Checked, PortFacts};
 use skep_api::backends::NodeSurvey;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{FindPortOwnersRequest, ImageHolder, NodeState};
-use skep_admission::untrusted::{Checked, PortFacts, self};
 
 use crate::node::Node;
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 use skep_api::ApiError;
 use skep_api::backends::SwarmState;
 use skep_image::{Descriptor, Digest, Platform};
-use skep_manager::control::InProcess;
 use skep_proto::id::ImageNameId;
 use skep_proto::image::tagged_name;
 use skep_proto::v1::control_server::Control as _;
@@ -15,9 +14,9 @@ use skep_proto::v1::{
     ChangeImageNamesRequest, GetRequest, ImageHolder, ImageNameChange, ImageNaming, NamedImage, NodeState,
 };
 use skep_registry::Distribution;
-use tonic::Request;
 
 use crate::node::Node;
+use crate::member::in_process;
 
 /// How long a pull or a removal waits for the leader, if it can succeed without it. A prune waits once for each name.
 const OPTIONAL_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,12 +89,6 @@ pub(crate) async fn used(node: &Node, references: Vec<String>) -> Result<BTreeSe
         (Err(_), Some(manager)) => Ok(skep_plan::images::used(&manager.store().view().state)),
         (Err(status), None) => Err(status.into()),
     }
-}
-
-pub(crate) fn in_process<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.extensions_mut().insert(InProcess);
-    request
 }
 
 /// The newest image of this name that another manager built or loaded, and that no registry has. `None` on workers,

@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use skep_api::backends::{BackupOrder, SwarmRecovery};
 use skep_api::{Api, ApiError};
 use skep_backup::{Backups, Secrets, SwarmTarget};
+use skep_domain::volumes::swarm_backups::{self, BackupPart};
 use skep_manager::Manager;
 use skep_model::recovery::{
     BackedUpPart, RecoveryPlan, RecoveryRequest, RepositoryAccess, SwarmBackupSettings, SwarmBackupStatus,
@@ -18,11 +19,10 @@ use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{BackupChange, BackupSettings};
 use skep_state::State;
 use tokio::sync::watch;
-use skep_domain::volumes::swarm_backups::{BackupPart, self};
 
 use super::requests::swarm_target;
-use crate::backends::in_process;
 use crate::node::Node;
+use crate::member::in_process;
 
 /// How long a quorum of managers may take to confirm that the state is current.
 const READ_DEADLINE: Duration = Duration::from_secs(10);

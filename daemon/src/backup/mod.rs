@@ -1,7 +1,6 @@
-//! Makes and reads the backups of a swarm. The module `plan` decides what is restored from one.
+//! Makes and reads the backups of a swarm. `node/restore_plan.rs` decides what is restored from one.
 
 pub(crate) mod coordinator;
-pub(crate) mod plan;
 mod recovery;
 pub(crate) mod requests;
 mod rounds;

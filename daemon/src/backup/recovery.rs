@@ -6,21 +6,21 @@ use std::time::Duration;
 use serde_json::json;
 use skep_api::ApiError;
 use skep_common::labels::BackupPlan;
+use skep_domain::volumes::swarm_backups;
 use skep_model::recovery::{RecoveredCopy, RecoveryPlan, RecoveryRequest, RepositoryAccess};
 use skep_model::volume::{BackupProgress, BackupRequest, RestoredVolume, Snapshot};
-use skep_plan::moves::recovery::{CandidateCopy, CopySource, LostVolumes, Recovery, RepositoryContent};
 use skep_plan::moves;
+use skep_plan::moves::recovery::{CandidateCopy, CopySource, LostVolumes, Recovery, RepositoryContent};
 use skep_proto::time::timestamp_ns;
 use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{MovePhase, MoveVolumeRequest, Node, Volume};
 use skep_state::State;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use skep_domain::volumes::swarm_backups;
 
 use super::coordinator::{Coordinator, format_time, given_target};
 use super::requests::{self, is_same_target, swarm_target};
-use crate::backends::in_process;
+use crate::member::in_process;
 
 /// How long a repository may take to list its snapshots.
 const LIST_TIMEOUT: Duration = Duration::from_mins(2);
@@ -62,7 +62,8 @@ impl Coordinator {
         }
         let node = &recovery.node;
         // A restore prepares the place of the empty volumes, too.
-        let (empty, others): (Vec<_>, Vec<_>) = recovery.copies.iter().partition(|copy| copy.1.source == CopySource::Empty);
+        let (empty, others): (Vec<_>, Vec<_>) =
+            recovery.copies.iter().partition(|copy| copy.1.source == CopySource::Empty);
         for (name, copy) in others.into_iter().chain(empty) {
             match &copy.source {
                 CopySource::Backup { target, snapshot, .. } => {

@@ -10,6 +10,7 @@ use skep_api::backends::{EngineNode, RepositoryUse};
 use skep_backup::{Secrets, SwarmTarget};
 use skep_common::Hinted;
 use skep_common::labels::BackupPlan;
+use skep_domain::volumes::{self, swarm_backups};
 use skep_model::volume::{BackupMessage, BackupProgress, BackupRequest, BackupRun};
 use skep_proto::id::{OwnedNodeId, VolumeId};
 use skep_proto::time::unix_ns;
@@ -19,10 +20,9 @@ use skep_proto::v1::{BackupChange, BackupResult, BackupSettings, Role, Volume};
 use skep_state::State;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
-use skep_domain::volumes::{self, swarm_backups};
 
-use crate::backends::in_process;
 use crate::node::Node;
+use crate::member::in_process;
 
 /// A node reports its progress each second.
 const SILENCE: Duration = Duration::from_mins(2);
@@ -86,9 +86,10 @@ pub(crate) async fn complete(
     // The report of this node may lack the user's last change.
     let labels = match node_id == member.node_id().as_str() {
         true => node.engine().volumes().find(name).ok().map(|local| local.labels.clone()),
-        false => {
-            volumes::copies(&state, name).into_iter().find(|(node, _)| node.id == node_id).map(|(_, copy)| copy.backup_labels)
-        }
+        false => volumes::copies(&state, name)
+            .into_iter()
+            .find(|(node, _)| node.id == node_id)
+            .map(|(_, copy)| copy.backup_labels),
     };
     let planned = volume.as_deref().filter(|volume| !names_swarm && BackupPlan::has_target(&volume.backup_labels));
     let known = match (planned, settings) {
@@ -142,7 +143,8 @@ async fn withhold_password(
         return Ok(());
     }
     let own = swarm_backups::settings(state).and_then(|settings| swarm_target(state, &settings).ok());
-    let worker = destination.filter(|engine| state.node(&engine.id).is_none_or(|node| node.spec().role() != Role::Manager));
+    let worker =
+        destination.filter(|engine| state.node(&engine.id).is_none_or(|node| node.spec().role() != Role::Manager));
     match worker.filter(|_| own.is_some_and(|own| own.has_same_password(&given))) {
         Some(worker) => Err(ApiError::conflict(Hinted::new(
             format!("worker {} must not get the password of the swarm's backups", worker.name),

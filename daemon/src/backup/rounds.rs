@@ -1,4 +1,4 @@
-//! On the leader, makes the backups that [`skep_plan::swarm_backups`] names as due, and stores their results.
+//! On the leader, makes the backups that [`skep_domain::volumes::swarm_backups`] names as due, and stores their results.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -8,9 +8,10 @@ use http::StatusCode;
 use serde_json::json;
 use skep_api::ApiError;
 use skep_backup::SwarmContent;
+use skep_domain::volumes;
+use skep_domain::volumes::swarm_backups::{self, BackupPart};
 use skep_model::volume::{BackupRequest, BackupRun};
-use skep_plan::swarm_backups::{self, BackupPart};
-use skep_plan::{images, volumes};
+use skep_plan::images;
 use skep_proto::time::unix_ns;
 use skep_proto::v1::backup_change::Kind;
 use skep_proto::v1::{BackupResult, BackupSettings, Volume};

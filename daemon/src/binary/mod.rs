@@ -18,7 +18,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use ring::digest::{Context, SHA256};
 use skep_api::backends::Upload;
-use skep_api::{ApiError, ManagerFacts, Binary, BinaryFacts, BinaryVersion};
+use skep_api::{ApiError, Binary, BinaryFacts, BinaryVersion, ManagerFacts};
 use skep_image::Digest;
 use tokio::sync::{Mutex, Notify, OnceCell};
 use tokio::task::spawn_blocking;
@@ -172,9 +172,8 @@ async fn receive(path: &Path, digest: &Digest, mut upload: Upload) -> Result<(),
     let failed = |error: io::Error| ApiError::internal(format!("{} can't be written: {error}", path.display()));
     let mut file = File::create(path).map_err(failed)?;
     let (mut hash, mut bytes) = (Context::new(&SHA256), 0);
-    let stalled = |_| {
-        ApiError::bad_request(format!("no part of the binary arrived for {} s; try again", UPLOAD_PAUSE.as_secs()))
-    };
+    let stalled =
+        |_| ApiError::bad_request(format!("no part of the binary arrived for {} s; try again", UPLOAD_PAUSE.as_secs()));
     while let Some(part) = tokio::time::timeout(UPLOAD_PAUSE, upload.next()).await.map_err(stalled)? {
         let part =
             part.map_err(|error| ApiError::bad_request(format!("the binary was not received completely: {error}")))?;
@@ -251,7 +250,7 @@ fn finish(hash: Context) -> String {
 }
 
 fn file_failure(error: io::Error) -> ApiError {
-    ApiError::internal(format!("the binary file can't be read or written: {error}"))
+    ApiError::internal(format!("the binary can't be read or written: {error}"))
 }
 
 #[cfg(test)]

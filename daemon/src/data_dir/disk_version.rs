@@ -22,11 +22,14 @@ pub(crate) enum Error {
     /// The directory has data of a version that is not read any more, or data without a version.
     #[error(
         "{dir} was not changed: its data is older than disk version {OLDEST_DISK}, which this version of Skep needs; \
-         upgrade all nodes to Skep of commit {OLDEST_COMMIT} first, or use an empty data directory"
+         upgrade all nodes to Skep of commit {OLDEST_COMMIT} first, then back up the swarm and restore it with this \
+         version. Or use an empty data directory"
     )]
     Older { dir: PathBuf },
     /// The file contains no number.
-    #[error("{path} is damaged; write {OLDEST_DISK} into it, and start the newest version of Skep that has run on this node")]
+    #[error(
+        "{path} is damaged; write {OLDEST_DISK} into it, and start the newest version of Skep that has run on this node"
+    )]
     Damaged { path: PathBuf },
     /// The file can't be read or written.
     #[error("{path} can't be used")]

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-pub(crate) use skep_api::swarm::unlock_key::Key;
+pub(crate) use skep_api::convert::unlock_key::Key;
 use skep_common::file::replace_durably;
 
 /// The first bytes of an encrypted secret.

@@ -150,7 +150,11 @@ async fn admit<'a>(
     let mut pause = PAUSE_MIN;
     while !handshakes.has(address) {
         // A client that has given up would use a turn for nothing.
-        if tcp.ready(Interest::READABLE).now_or_never().is_some_and(|ready| ready.is_ok_and(|readiness| readiness.is_read_closed())) {
+        if tcp
+            .ready(Interest::READABLE)
+            .now_or_never()
+            .is_some_and(|ready| ready.is_ok_and(|readiness| readiness.is_read_closed()))
+        {
             return None;
         }
         if let Ok(turn) = turns.try_acquire() {

@@ -47,8 +47,9 @@ impl ServerCertificates {
         let manager = node.manager().context("this node is not a manager")?;
         let cluster = manager.store().view().state.cluster().context("the swarm's state is not loaded")?;
         let (root, mut last) = (cluster.root_ca(), self.last.lock());
-        if let Some(last) =
-            last.as_ref().filter(|last| last.name == name && last.root_pem == root.certificate_pem && last.at.elapsed() < REUSE)
+        if let Some(last) = last
+            .as_ref()
+            .filter(|last| last.name == name && last.root_pem == root.certificate_pem && last.at.elapsed() < REUSE)
         {
             return Ok(Arc::clone(&last.key));
         }

@@ -11,6 +11,8 @@ use skep_proto::v1::Action;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use skep_manager::control::InProcess;
+use tonic::Request;
 
 use crate::addresses;
 use crate::config::Config;
@@ -170,4 +172,11 @@ async fn join_group(manager: &Manager, membership: &SwarmRecord, manager_start: 
         ManagerStart::Resume | ManagerStart::Rejoin | ManagerStart::ForceNewCluster | ManagerStart::Restore(_) => {}
     }
     Ok(())
+}
+
+/// A request of this daemon to its own manager.
+pub(crate) fn in_process<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.extensions_mut().insert(InProcess);
+    request
 }

@@ -3,7 +3,7 @@
 //! Starts and stops these parts, and keeps the swarm record.
 
 mod admission;
-pub(crate) mod announcement;
+mod announcement;
 mod autolock;
 mod backups;
 mod certificate;
@@ -12,6 +12,7 @@ mod connector;
 mod leave;
 mod manager;
 mod role;
+pub(crate) mod port_warnings;
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -39,13 +40,11 @@ use crate::host::info::HostInfo;
 use crate::identity::{Dialer, Holder};
 use crate::servers::engine::EngineServer;
 use crate::servers::image::{self as image_server, NodeServices};
-use announcement::Announced;
 use connector::WorkerConnector;
-pub(crate) use manager::{ManagerStart, Withdrawn, listen};
+pub(crate) use manager::{ManagerStart, Withdrawn, in_process, listen};
 use manager::{RunningManager, start_manager};
-
-/// The default VXLAN port.
-pub(crate) const VXLAN_PORT: u16 = 4789;
+use crate::servers::announcement::Announced;
+use crate::addresses::VXLAN_PORT;
 
 /// The parts of the daemon that a member uses.
 pub(crate) struct Dependencies {

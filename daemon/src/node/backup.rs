@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream;
+use skep_admission::untrusted::{self, WorkerFacts};
 use skep_api::ApiError;
 use skep_api::backends::{Restore, Restored};
 use skep_common::Hinted;
@@ -20,13 +21,12 @@ use skep_proto::v1::{self, CurrentManagerRequest, ProbeNodeRequest, Role};
 use skep_state::State;
 use skep_worker::images::PORT;
 use tokio::net::TcpStream;
-use skep_admission::untrusted::{WorkerFacts, self};
 
 use super::{Node, internal};
-use crate::backup::plan::{self, Chosen, NewManager, RestorePlan, Survey};
 use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::identity::{Clock, Dialer, Identity};
 use crate::member::{self, ManagerStart};
+use crate::node::restore_plan::{Chosen, NewManager, RestorePlan, Survey, self};
 
 /// How long former managers may take to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -86,14 +86,14 @@ impl Node {
         let others = former_managers().map(|manager| manager.address.clone()).filter(|address| *address != own.address);
         require_lost_managers(&dialer, others.collect()).await?;
         let survey = ask_nodes(&dialer, &state, &chosen).await?;
-        let RestorePlan { mut backup, warnings } = plan::plan(backup, &own, &chosen, &survey)?;
-        backup.suspend_backups(request.target.as_deref()).map_err(plan::invalid)?;
+        let RestorePlan { mut backup, warnings } = restore_plan::plan(backup, &own, &chosen, &survey)?;
+        backup.suspend_backups(request.target.as_deref()).map_err(restore_plan::invalid)?;
         let restored = Restored {
             node_id: own.node_id.to_string(),
             warnings,
             created: backup.header.created.clone(),
             autolock: state.cluster().is_some_and(|cluster| !cluster.unlock_key.is_empty()),
-            lost_volumes: plan::lost_volumes(&backup.state, &own, &survey),
+            lost_volumes: restore_plan::lost_volumes(&backup.state, &own, &survey),
         };
         let (identity, raft_id) = (issue(&state, &own.node_id)?, own.raft_id);
         let former_ids: Vec<u64> =
@@ -207,8 +207,8 @@ async fn is_manager(dialer: &Dialer, address: &str) -> bool {
 
 /// A certificate for the new manager.
 fn issue(state: &State, node_id: &NodeId) -> Result<Identity, ApiError> {
-    let cluster = state.cluster().ok_or_else(|| plan::invalid("it contains no swarm"))?;
-    let issuer = Issuer::of(&cluster).map_err(plan::invalid)?;
+    let cluster = state.cluster().ok_or_else(|| restore_plan::invalid("it contains no swarm"))?;
+    let issuer = Issuer::of(&cluster).map_err(restore_plan::invalid)?;
     let subject = Peer { node_id: node_id.to_owned(), role: Role::Manager, cluster_id: cluster.id.clone() };
     Identity::issue(&issuer, &subject, cluster.certificate_lifetime(), &Clock::default()).map_err(internal)
 }

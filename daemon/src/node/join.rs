@@ -15,7 +15,7 @@ use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Availability, Role};
 use tokio_util::sync::CancellationToken;
 
-use super::membership_state::{PendingJoin, MembershipState};
+use super::membership_state::{MembershipState, PendingJoin};
 use super::{Node, internal};
 use crate::addresses::{self, Addresses};
 use crate::data_dir::swarm_record;
@@ -65,7 +65,10 @@ impl Node {
             JoinParameters { token: request.token, availability: request.availability.into(), addresses, remotes };
         self.store_join(&plan).map_err(|error| internal(anyhow::Error::from(error)))?;
         let cancel = CancellationToken::new();
-        self.set_membership_state(MembershipState::Joining(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
+        self.set_membership_state(MembershipState::Joining(PendingJoin {
+            facts: plan.facts(),
+            cancel: cancel.clone(),
+        }));
         let started = Instant::now();
         loop {
             match self.try_join(&plan, &cancel).await {
@@ -111,7 +114,10 @@ impl Node {
         };
         tracing::info!(managers = plan.remotes.join(", "), "this node still waits for a manager to join its swarm");
         let cancel = CancellationToken::new();
-        self.set_membership_state(MembershipState::Joining(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
+        self.set_membership_state(MembershipState::Joining(PendingJoin {
+            facts: plan.facts(),
+            cancel: cancel.clone(),
+        }));
         self.changes.running.spawn(Arc::clone(self).join_later(plan, cancel));
     }
 

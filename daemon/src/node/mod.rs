@@ -12,6 +12,7 @@ mod former_tasks;
 mod join;
 mod membership_state;
 mod unlock;
+mod restore_plan;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -197,7 +198,7 @@ impl Node {
         let address = swarm_record::load(&self.config.data_dir).ok()??.addresses.data_path;
         let facts = skep_worker::network_config::LocalNode {
             node_id: Identity::stored_node_id(&self.identity_dir())?,
-            underlay: skep_net_plan::Underlay { address, port: crate::member::VXLAN_PORT, mtu: 0 },
+            underlay: skep_net_plan::Underlay { address, port: crate::addresses::VXLAN_PORT, mtu: 0 },
             gateway: self.config.gateway_subnet.parse().ok()?,
         };
         skep_worker::restore_network(&self.config.run_dir, facts, &self.engine);

@@ -19,7 +19,7 @@ impl Node {
                         switched off since then";
             ApiError::bad_request(text)
         };
-        let unlock_key = skep_api::swarm::unlock_key::parse(unlock_key).ok_or_else(invalid)?;
+        let unlock_key = skep_api::convert::unlock_key::parse(unlock_key).ok_or_else(invalid)?;
         let key = seal::unlock(&self.config.data_dir, &unlock_key).map_err(internal)?.ok_or_else(invalid)?;
         // Boxed with a type: otherwise the compiler exceeds its recursion limit.
         let resumed: BoxFuture<'_, ()> = Box::pin(self.resume_with(Some(key)));

@@ -8,6 +8,7 @@ pub(crate) mod introduction;
 pub(crate) mod manager_check;
 pub(crate) mod port;
 pub(crate) mod volume;
+pub(crate) mod announcement;
 
 use std::net::SocketAddr;
 

@@ -221,7 +221,10 @@ impl Generator {
 
     fn stack(&mut self) -> String {
         let services = [vec!["api replicas=COUNT"], self.one_of_each(STACK)].concat();
-        services.iter().map(|service| self.expand(&format!("{service}|{service} IMAGE|{service} IMAGE SETTINGS"))).join(" + ")
+        services
+            .iter()
+            .map(|service| self.expand(&format!("{service}|{service} IMAGE|{service} IMAGE SETTINGS")))
+            .join(" + ")
     }
 
     /// One alternative of each enabled template.

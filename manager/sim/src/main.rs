@@ -90,7 +90,9 @@ impl Arguments {
         for seed in seeds.clone() {
             let outcome = run(&generate(seed, &self.features), RunOptions { trace: false, ..self.options })?;
             simulated += outcome.elapsed;
-            for violation in outcome.violations.into_iter().filter(|violation| violation.to_string().contains(&self.only)) {
+            for violation in
+                outcome.violations.into_iter().filter(|violation| violation.to_string().contains(&self.only))
+            {
                 failures.entry(violation).or_default().push(seed);
             }
         }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use itertools::Itertools as _;
+use skep_domain::text::kind_name;
 use skep_proto::v1::{Service, Task};
 use skep_state::State;
-use skep_domain::text::kind_name;
 
 use crate::check::ClusterView;
 use crate::managers;
@@ -39,16 +39,24 @@ impl Trace {
 pub(crate) fn table(table: Listing, view: ClusterView<'_>) -> Vec<String> {
     let ClusterView { world, state, now } = view;
     let mut lines: Vec<String> = match table {
-        Listing::Tasks => state.tasks().filter(|stored| !stored.observed().is_terminal()).map(|stored| task(state, stored)).collect(),
+        Listing::Tasks => {
+            state.tasks().filter(|stored| !stored.observed().is_terminal()).map(|stored| task(state, stored)).collect()
+        }
         Listing::Services => view.services().map(|stored| service(view, stored)).collect(),
         Listing::Volumes => {
-            let copies = world.machines.iter().flat_map(|(node, machine)| machine.disk.volumes.iter().map(move |volume| (node, volume)));
+            let copies = world
+                .machines
+                .iter()
+                .flat_map(|(node, machine)| machine.disk.volumes.iter().map(move |volume| (node, volume)));
             copies.map(|(node, (name, copy))| format!("{name} on {node}: {} writers", copy.content.len())).collect()
         }
         Listing::Stack => deployments(state).collect(),
         Listing::Status => {
             let conditions = managers::status(state, now);
-            conditions.iter().map(|condition| format!("{}: {}", condition.subject().name, kind_name(condition.kind()))).collect()
+            conditions
+                .iter()
+                .map(|condition| format!("{}: {}", condition.subject().name, kind_name(condition.kind())))
+                .collect()
         }
     };
     lines.sort();
@@ -80,5 +88,7 @@ fn service(view: ClusterView<'_>, service: &Service) -> String {
 
 fn deployments(state: &State) -> impl Iterator<Item = String> {
     let all = state.stacks().flat_map(|stack| &stack.deployments);
-    all.map(|deployment| format!("revision {} {:?} {}", deployment.number, deployment.result(), deployment.failed_service))
+    all.map(|deployment| {
+        format!("revision {} {:?} {}", deployment.number, deployment.result(), deployment.failed_service)
+    })
 }

@@ -7,8 +7,9 @@ use crate::{RunOptions, Violation, run};
 /// A script with the same violation, which has it no longer if it loses any line, service or setting.
 pub fn shrink(script: &str, violation: Violation) -> String {
     let options = RunOptions { compare: violation == Violation::PlannersDiffer, trace: false };
-    let fails =
-        |lines: &Vec<String>| run(&lines.join("\n"), options).is_ok_and(|outcome| outcome.violations.contains(&violation));
+    let fails = |lines: &Vec<String>| {
+        run(&lines.join("\n"), options).is_ok_and(|outcome| outcome.violations.contains(&violation))
+    };
     let mut lines: Vec<String> = script.lines().map(String::from).collect();
     loop {
         let before = lines.clone();
@@ -17,7 +18,8 @@ pub fn shrink(script: &str, violation: Violation) -> String {
             lines = Some(replaced(&lines, at, None)).filter(fails).unwrap_or(lines);
         }
         for at in 0..lines.len() {
-            while let Some(next) = simpler(&lines[at]).into_iter().map(|line| replaced(&lines, at, Some(line))).find(fails)
+            while let Some(next) =
+                simpler(&lines[at]).into_iter().map(|line| replaced(&lines, at, Some(line))).find(fails)
             {
                 lines = next;
             }

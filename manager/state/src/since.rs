@@ -12,10 +12,10 @@ use skep_proto::v1::{
 };
 
 use crate::change::without_allocation;
-use crate::containers::ContainerIndex;
 use crate::groups::{Groups, changed_keys};
 use crate::tables::{State, Table};
 use crate::workload::Usage;
+use crate::tables::containers::ContainerIndex;
 
 /// An object in the old and in the new state.
 pub type Pair<T> = (Option<Arc<T>>, Option<Arc<T>>);

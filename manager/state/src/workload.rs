@@ -206,7 +206,9 @@ impl Workload {
                 self.pending.insert(service(), id.clone(), Arc::clone(task));
                 networks_if_unbound(task).for_each(|network| count_up(&mut self.unbound, &network));
             }
-            Some(Need::Verification) => self.unverified.insert(service(), (task.serving_ns, id.clone()), Arc::clone(task)),
+            Some(Need::Verification) => {
+                self.unverified.insert(service(), (task.serving_ns, id.clone()), Arc::clone(task))
+            }
             Some(Need::Balancers) => drop(self.deregistering.insert(id.clone(), Arc::clone(task))),
             None => {}
         }

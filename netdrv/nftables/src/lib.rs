@@ -11,6 +11,7 @@ mod foreign;
 mod rule;
 mod set;
 mod table;
+mod family;
 
 pub use chain::{BaseChain, Chain, ChainType, Chains, Hook};
 pub use expr::{
@@ -20,4 +21,5 @@ pub use expr::{
 pub use foreign::{ForeignChain, ForeignSet, ForeignTable, Instruction};
 pub use rule::{Rule, link_name};
 pub use set::{Data, Element, Elements, Field, Set, Type, Value, concatenate};
-pub use table::{Family, NftOp, Table, TableId};
+pub use table::{NftOp, Table, TableId};
+pub use family::Family;

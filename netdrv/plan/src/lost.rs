@@ -89,7 +89,10 @@ pub fn addresses(desired: &Desired, counts: impl Fn(IpAddr) -> bool) -> BTreeMap
         let endpoints = desired.services.values().flat_map(|service| &service.endpoints);
         let lost = endpoints.filter(|endpoint| network.peers.get(&endpoint.node_id).is_some_and(is_lost));
         let allocated = lost.filter_map(|endpoint| endpoint.addresses.get(&network.id));
-        (network.id.clone(), allocated.flat_map(|address| crate::desired::addresses(*address, network.ipv6.as_ref())).collect())
+        (
+            network.id.clone(),
+            allocated.flat_map(|address| crate::desired::addresses(*address, network.ipv6.as_ref())).collect(),
+        )
     });
     affected.collect()
 }

@@ -132,7 +132,9 @@ pub(super) async fn remove(node: &Namespace, is_active: bool) -> Result<()> {
         }
         match read(&path).await? {
             Some(content) if !is_own(&content) => has_foreign = true,
-            Some(content) => changes.push(Change { path, old: Some(content).filter(|content| !content.is_empty()), new: None }),
+            Some(content) => {
+                changes.push(Change { path, old: Some(content).filter(|content| !content.is_empty()), new: None })
+            }
             None => {}
         }
     }

@@ -269,7 +269,8 @@ fn own_listeners(lines: impl Iterator<Item = String>, proxies: &BTreeSet<SocketA
     // The heading and the listeners come before the connections, of which there may be very many.
     let listening = lines.take_while(|line| matches!(line.split_whitespace().nth(3), Some("st" | "0A")));
     let text = listening.take(MAX_LISTENERS).collect::<Vec<_>>().join("\n");
-    let sockets = TcpNetEntries::from_read(text.as_bytes(), current_system_info()).map(|entries| entries.0).unwrap_or_default();
+    let sockets =
+        TcpNetEntries::from_read(text.as_bytes(), current_system_info()).map(|entries| entries.0).unwrap_or_default();
     // The owner alone must open no port: a container on the network `host` can have any user.
     let is_own = |socket: &TcpNetEntry| match socket.uid {
         ROUTER_USER => ROUTER_PORTS.contains(&socket.local_address.port()),

@@ -107,7 +107,9 @@ pub(crate) fn serve(options: Options) -> Result<()> {
     for line in std::io::stdin().lines() {
         match serde_json::from_str(&line?)? {
             Order::Count => {}
-            Order::Lose(below) => agents.iter_mut().filter(|agent| agent.number < below).for_each(|agent| agent.task = None),
+            Order::Lose(below) => {
+                agents.iter_mut().filter(|agent| agent.number < below).for_each(|agent| agent.task = None)
+            }
             Order::Reconnect => reconnect.send_replace(()),
         }
         let mut sum = Traffic::default();

@@ -60,8 +60,9 @@ pub(crate) fn run(lab: &Lab) -> Result<Results> {
         let after = count(lab)?;
         for (kind, is_simulated) in [("real", false), ("simulated", true)] {
             let own = || after.iter().filter(move |(peer, _)| peer.contains("100.64.") == is_simulated);
-            let sum =
-                |at: usize| own().map(|(peer, now)| now[at] - before.get(peer).map_or(0.0, |earlier| earlier[at])).sum::<f64>();
+            let sum = |at: usize| {
+                own().map(|(peer, now)| now[at] - before.get(peer).map_or(0.0, |earlier| earlier[at])).sum::<f64>()
+            };
             let cells = [0, 1, 2, 3].map(|at| format!("{:.0}", sum(at) / f64::from(NODES)));
             writeln!(table, "| {phase} | {kind} | {} |", cells.join(" | "))?;
         }

@@ -27,7 +27,11 @@ impl Managers<'_> {
     fn connect(self) -> Result<UnixStream> {
         // The last one is rarely the leader.
         let nodes = &self.0.nodes()[..crate::MANAGERS];
-        nodes.iter().rev().find_map(|node| UnixStream::connect(self.0.socket(node)).ok()).context("no manager is reachable")
+        nodes
+            .iter()
+            .rev()
+            .find_map(|node| UnixStream::connect(self.0.socket(node)).ok())
+            .context("no manager is reachable")
     }
 
     pub(crate) fn call(self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
@@ -101,7 +105,8 @@ impl Managers<'_> {
     pub(crate) fn usage(self) -> BTreeMap<String, ProcessUsage> {
         let of = |node: &str| {
             let read = |name| fs::read_to_string(format!("/proc/{}/{name}", self.0.daemon_pid(node)?)).ok();
-            let ticks: f64 = read("stat")?.split(' ').skip(13).take(2).filter_map(|field| field.parse::<f64>().ok()).sum();
+            let ticks: f64 =
+                read("stat")?.split(' ').skip(13).take(2).filter_map(|field| field.parse::<f64>().ok()).sum();
             let status = read("status")?;
             let kilobytes: f64 = status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()?;
             Some(ProcessUsage { cpu_seconds: ticks / 100.0, peak_megabytes: kilobytes * 1024.0 / 1e6 })

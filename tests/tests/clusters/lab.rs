@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use skep_lab::layout::{OUTSIDE, SWITCH};
 use skep_lab::{Lab, MachineState, Plan, Stage, leftovers, machine};
 use skep_net_kernel::nft;
-use skep_tests::{Cluster, ClusterPermit, eventually, lab_name, artifact};
+use skep_tests::{Cluster, ClusterPermit, artifact, eventually, lab_name};
 
 /// The network interfaces and nftables tables of the host, which a lab must not change.
 #[derive(Debug)]

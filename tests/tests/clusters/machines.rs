@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::Impairment;
 use skep_lab::layout::OUTSIDE;
-use skep_tests::{Cluster, eventually, artifact};
+use skep_tests::{Cluster, artifact, eventually};
 
 /// Emulated CPUs are slow.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);

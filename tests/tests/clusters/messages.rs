@@ -7,7 +7,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result, ensure};
 use regex_lite::Regex;
 use skep_lab::Stage;
-use skep_tests::{Cluster, eventually, artifact};
+use skep_tests::{Cluster, artifact, eventually};
 use tempfile::TempDir;
 
 /// Patterns for text that differs between runs or machines, with their replacements.

@@ -13,10 +13,10 @@ use skep_model::volume::VolumeState;
 
 use super::{Action, plan_fingerprint, plan_rollback, revision_fingerprint};
 use crate::error::{Error, Result};
-use crate::screens::ALL;
 use crate::view::changes;
 use crate::view::link::node_name;
 use crate::view::parts::{Tone, ago, note};
+use crate::queries::ALL;
 
 const ENV_FILE: &str = "/etc/skep/backup.env";
 
@@ -95,7 +95,9 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
     };
     let wanted =
         wanted.ok_or_else(|| Error::Refused(format!("service {name} does not have this revision any more")))?;
-    let revision = history.iter().find(|revision| to.map_or(revision.spec.as_ref() == Some(&wanted), |to| revision.revision == to));
+    let revision = history
+        .iter()
+        .find(|revision| to.map_or(revision.spec.as_ref() == Some(&wanted), |to| revision.revision == to));
     let failure = revision.and_then(|revision| revision.result.as_ref()).filter(|result| {
         !matches!(result.state, None | Some(UpdateState::EMPTY | UpdateState::UPDATING | UpdateState::COMPLETED))
     });
@@ -192,9 +194,12 @@ async fn recover(client: &Client, volume: &str) -> Result<Question> {
 
 async fn move_volume(client: &Client, volume: &str) -> Result<Question> {
     let (nodes, volumes) = tokio::try_join!(client.nodes().list(&ALL), client.volumes().of_swarm())?;
-    let source =
-        volumes.iter().find(|listed| listed.name == volume && listed.state == VolumeState::Ready).map(|listed| listed.node_id.as_str());
-    let usable = nodes.iter().filter(|node| node.state() == NodeState::READY && node.availability() == Availability::ACTIVE);
+    let source = volumes
+        .iter()
+        .find(|listed| listed.name == volume && listed.state == VolumeState::Ready)
+        .map(|listed| listed.node_id.as_str());
+    let usable =
+        nodes.iter().filter(|node| node.state() == NodeState::READY && node.availability() == Availability::ACTIVE);
     let mut names: Vec<_> = usable.filter(|node| Some(node.id()) != source).map(node_name).collect();
     names.sort_unstable();
     if names.is_empty() {

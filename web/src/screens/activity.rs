@@ -12,10 +12,11 @@ use skep_client::{Client, Filters};
 use skep_model::access::{AuditQuery, AuditRecord};
 
 use crate::error::{Result, optional};
-use crate::extract::{Need, Query, Viewer};
+use crate::extract::{Query, Viewer};
 use crate::view::layout::{Screen, Section};
 use crate::view::link::with_query;
 use crate::view::parts::{Tone, clock, empty, table};
+use crate::need::Need;
 
 const MAX_ROWS: usize = 150;
 const SETUP_NS: i64 = 1_000_000_000;
@@ -53,7 +54,8 @@ pub(crate) async fn show(
         optional(read_events(&client, &subject, &mut events)),
         viewer.ask(Need::Admin, optional(client.access().audit(&query)))
     );
-    let records = audit.iter().flatten().filter(|entry| subject.includes(&entry.object) || subject.includes(&entry.stack));
+    let records =
+        audit.iter().flatten().filter(|entry| subject.includes(&entry.object) || subject.includes(&entry.stack));
     let notable = events.iter().filter(|event| !is_bookkeeping(event, &events)).map(|event| of_event(event, &events));
     let mut entries: Vec<_> = notable.chain(records.rev().take(MAX_ROWS).map(of_record)).collect();
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.at));
@@ -81,7 +83,8 @@ pub(crate) async fn show(
 async fn read_events(client: &Client, subject: &Subject, newest: &mut VecDeque<ObjectEvent>) -> Result<()> {
     // Tasks have no events of their own, so those of containers stand for them.
     let kinds = ["node", "service", "network", "secret", "config", "container"].map(|kind| ("type", kind));
-    let actions = ["create", "update", "remove", "start", "die", "oom", "health_status"].map(|action| ("event", action));
+    let actions =
+        ["create", "update", "remove", "start", "die", "oom", "health_status"].map(|action| ("event", action));
     let add = |all: Filters, (name, value)| all.with(name, value);
     let filters = kinds.into_iter().chain(actions).fold(Filters::by("scope", "cluster"), add);
     let options = EventOptions { filters, since: "1".to_owned(), until: "0s".to_owned() };

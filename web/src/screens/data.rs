@@ -9,7 +9,6 @@ use skep_model::docker::{Secret, TaskSpecContainerSpec};
 use skep_model::service::Service;
 use skep_model::volume::{SwarmVolume, VolumeState};
 
-use super::ALL;
 use crate::actions::Action;
 use crate::error::{Result, optional};
 use crate::view::chart::Unit;
@@ -17,6 +16,7 @@ use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
 use crate::view::parts::{Badge, Tone, ago, count, empty, more, nothing, part, section, table};
+use crate::queries::ALL;
 
 const MAX_ROWS: usize = 200;
 

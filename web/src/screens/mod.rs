@@ -14,11 +14,3 @@ pub(crate) mod stack;
 mod tasks;
 pub(crate) mod traffic;
 
-use std::sync::LazyLock;
-
-use skep_client::Filters;
-
-/// Selects all objects of a list.
-pub(crate) static ALL: LazyLock<Filters> = LazyLock::new(Filters::default);
-/// Selects the tasks that should run.
-static WANTED: LazyLock<Filters> = LazyLock::new(|| Filters::by("desired-state", "running"));

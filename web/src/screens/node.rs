@@ -14,7 +14,7 @@ use skep_model::swarm::NodeCertificate;
 use super::{nodes, tasks};
 use crate::actions::Action;
 use crate::error::{Result, optional, within};
-use crate::extract::{Need, Query, Viewer};
+use crate::extract::{Query, Viewer};
 use crate::metrics::MetricsSource;
 use crate::view::chart::{Timeline, Unit};
 use crate::view::health::Health;
@@ -22,6 +22,7 @@ use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, node_name};
 use crate::view::parts::{ago, count, empty, nothing, part, section, section_with};
 use crate::view::range::Window;
+use crate::need::Need;
 
 /// The screen of a node that hangs must not wait for it.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_millis(400);

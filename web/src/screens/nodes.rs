@@ -13,7 +13,6 @@ use skep_model::history::History;
 use skep_model::service::Service;
 use skep_model::task::Task;
 
-use super::{ALL, WANTED};
 use crate::error::{Result, optional};
 use crate::metrics::MetricsSource;
 use crate::view::health::Health;
@@ -21,6 +20,7 @@ use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place, node_name, task_name};
 use crate::view::parts::{self, Tone, count, empty, meter, more, part, section};
 use crate::view::range;
+use crate::queries::{ALL, WANTED};
 
 const MAX_ROWS: usize = 200;
 const MAX_GRID_NODES: usize = 30;

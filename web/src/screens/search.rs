@@ -9,10 +9,10 @@ use skep_client::{Client, Filters};
 
 use super::data::file_name;
 use super::services::port;
-use super::{ALL, WANTED};
 use crate::error::{Result, required};
 use crate::extract::Query;
 use crate::view::link::{Place, node_name, task_name};
+use crate::queries::{ALL, WANTED};
 
 const MAX_RESULTS: usize = 12;
 const ID_LENGTH: usize = 6;
@@ -47,7 +47,9 @@ pub(crate) async fn results(Extension(client): Extension<Client>, Query(search):
         found.extend(position.map(|position| (position > 0, kind, name.to_owned(), place.url())));
     };
     stacks.iter().for_each(|stack| offer("stack", &stack.name, "", Place::Stack(&stack.name)));
-    services.iter().for_each(|service| offer("service", service.spec.name(), &service.id, Place::Service(service.spec.name())));
+    services
+        .iter()
+        .for_each(|service| offer("service", service.spec.name(), &service.id, Place::Service(service.spec.name())));
     nodes.iter().for_each(|node| offer("node", node_name(node), node.id(), Place::Node(node.id())));
     routes.iter().for_each(|route| offer("host name", &route.host, "", Place::Host(&route.host)));
     volumes.iter().for_each(|volume| offer("volume", &volume.name, "", Place::Volume(&volume.name)));
@@ -58,7 +60,9 @@ pub(crate) async fn results(Extension(client): Extension<Client>, Query(search):
         .filter_map(|network| network.name.as_deref())
         .for_each(|name| offer("network", name, "", Place::Network(name)));
     for task in &tasks {
-        let Some(service) = services.iter().find(|service| service.id == task.service_id).map(|service| service.spec.name()) else {
+        let Some(service) =
+            services.iter().find(|service| service.id == task.service_id).map(|service| service.spec.name())
+        else {
             continue;
         };
         offer("task", &task_name(task, service), &task.id, Place::Task { service, id: &task.id });
@@ -70,7 +74,11 @@ pub(crate) async fn results(Extension(client): Extension<Client>, Query(search):
         }
     };
     for (service, name) in services.iter().map(|service| (service, service.spec.name())) {
-        service.endpoint.ports.iter().for_each(|published| offer_by("port", &port(published), name, Place::Service(name)));
+        service
+            .endpoint
+            .ports
+            .iter()
+            .for_each(|published| offer_by("port", &port(published), name, Place::Service(name)));
         offer_by("image", service.spec.image_name(), name, Place::Service(name));
     }
     for node in &nodes {

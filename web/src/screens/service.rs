@@ -13,10 +13,10 @@ use skep_model::service::{Revision, Service};
 use skep_model::task::Task;
 
 use super::services::{addresses, stack_of, task_count};
-use super::{ALL, tasks};
+use super::tasks;
 use crate::actions::Action;
 use crate::error::{Result, optional};
-use crate::extract::{Need, Query, Viewer};
+use crate::extract::{Query, Viewer};
 use crate::metrics::MetricsSource;
 use crate::view::chart::{self, Timeline, Unit};
 use crate::view::health::Health;
@@ -24,6 +24,8 @@ use crate::view::layout::{Screen, Section};
 use crate::view::parts::{Tone, ago, empty, output, part, section, section_with, sentence, table};
 use crate::view::range::Window;
 use crate::view::{changes, link};
+use crate::need::Need;
+use crate::queries::ALL;
 
 const MAX_FAILURES: usize = 3;
 

@@ -3,7 +3,7 @@
 use axum::Extension;
 use maud::{Markup, html};
 use skep_client::services::{ContainerSpecExt as _, ServiceSpecExt as _};
-use skep_client::{Client, Filters};
+use skep_client::Client;
 use skep_model::history::{History, ServiceHistory};
 use skep_model::routes::HttpRoute;
 use skep_model::service::{Port, Service};
@@ -16,8 +16,8 @@ use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
 use crate::view::parts::{self, count, empty, more, nothing};
 use crate::view::range;
+use crate::queries::STACK_LABEL;
 
-const STACK_LABEL: &str = "com.docker.stack.namespace";
 pub(super) const MAX_ROWS: usize = 200;
 const MAX_ADDRESSES: usize = 2;
 
@@ -48,12 +48,6 @@ pub(crate) async fn show(
 
 pub(super) fn stack_of(service: &Service) -> Option<&str> {
     service.spec.label(STACK_LABEL)
-}
-
-pub(crate) async fn of_stack(client: &Client, stack: &str) -> Result<Vec<Service>> {
-    let mut services = client.services().list(&Filters::by("label", format!("{STACK_LABEL}={stack}"))).await?;
-    services.sort_by(|a, b| a.spec.name().cmp(b.spec.name()));
-    Ok(services)
 }
 
 /// Services with a problem come first.
@@ -89,8 +83,9 @@ pub(super) fn table(
 /// The tasks that run, and those that should. Jobs are left out.
 pub(super) fn task_count(services: &[&Service]) -> Markup {
     let lasting = services.iter().filter(|service| !service.spec.mode().is_job());
-    let numbers = lasting
-        .filter_map(|service| service.service_status.as_ref()?.running_tasks.zip(service.service_status.as_ref()?.desired_tasks));
+    let numbers = lasting.filter_map(|service| {
+        service.service_status.as_ref()?.running_tasks.zip(service.service_status.as_ref()?.desired_tasks)
+    });
     match numbers.reduce(|sum, one| (sum.0 + one.0, sum.1 + one.1)) {
         Some((running, wanted)) => html! { (running) span.faint { "/" (wanted) } },
         None => nothing(),
@@ -110,9 +105,11 @@ pub(super) fn traffic(services: &[&Service], routes: &[HttpRoute], used: &Servic
 
 /// The first host names and published ports of some services.
 pub(super) fn addresses(services: &[&Service], routes: &[HttpRoute]) -> Markup {
-    let own =
-        routes.iter().filter(|route| route.redirects_to.is_none() && services.iter().any(|own| own.id == route.service_id));
-    let ports = services.iter().flat_map(|service| &service.endpoint.ports).map(|published| html! { (port(published)) });
+    let own = routes
+        .iter()
+        .filter(|route| route.redirects_to.is_none() && services.iter().any(|own| own.id == route.service_id));
+    let ports =
+        services.iter().flat_map(|service| &service.endpoint.ports).map(|published| html! { (port(published)) });
     let all: Vec<_> = own.map(|route| link::site(&route.url)).chain(ports).collect();
     html! {
         @for (index, address) in all.iter().take(MAX_ADDRESSES).enumerate() { @if index > 0 { ", " } (address) }
@@ -123,7 +120,12 @@ pub(super) fn addresses(services: &[&Service], routes: &[HttpRoute]) -> Markup {
 
 /// `:8080`, `:53/udp` or `10.0.0.1:8080`.
 pub(super) fn port(port: &Port) -> String {
-    let protocol = port.config.protocol.map(|protocol| protocol.to_string()).filter(|protocol| protocol != "tcp").map(|protocol| format!("/{protocol}"));
+    let protocol = port
+        .config
+        .protocol
+        .map(|protocol| protocol.to_string())
+        .filter(|protocol| protocol != "tcp")
+        .map(|protocol| format!("/{protocol}"));
     let number = port.config.published_port.map_or_else(|| "any".to_owned(), |number| number.to_string());
     format!("{}:{number}{}", port.host_ips.join(","), protocol.unwrap_or_default())
 }

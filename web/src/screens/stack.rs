@@ -7,7 +7,8 @@ use skep_client::revisions::ServiceHistories;
 use skep_client::services::ServiceSpecExt as _;
 use skep_model::routes::HttpRoute;
 use skep_model::service::Service;
-use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails};
+use skep_model::stack::StackDetails;
+use skep_model::revision::{DeploymentResult, RevisionDetails};
 
 use super::services;
 use crate::actions::Action;
@@ -20,6 +21,7 @@ use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
 use crate::view::parts::{Badge, Tone, ago, bar, count, empty, output, section, sentence};
 use crate::view::range;
+use crate::queries;
 
 /// A larger diagram can't be read, and each service's history is a request.
 const MAX_SERVICES: usize = 40;
@@ -32,7 +34,7 @@ pub(crate) async fn show(
     let (stack, report, services, routes, metrics) = tokio::join!(
         client.stacks().get(&name),
         client.swarm().health(),
-        services::of_stack(&client, &name),
+        queries::services_of_stack(&client, &name),
         optional(client.routes().list()),
         source.get(range::recent()),
     );

@@ -23,7 +23,9 @@ pub(super) fn is_current(task: &Task) -> bool {
 /// The tasks by node.
 pub(super) fn table(tasks: &[&Task], services: &[Service], nodes: &[Node], health: &Health<'_>) -> Markup {
     let node = |task: &Task| nodes.iter().find(|node| node.id() == task.node_id);
-    let service = |task: &Task| services.iter().find(|service| service.id == task.service_id).map_or("", |service| service.spec.name());
+    let service = |task: &Task| {
+        services.iter().find(|service| service.id == task.service_id).map_or("", |service| service.spec.name())
+    };
     let mut sorted = tasks.to_vec();
     sorted.sort_by_cached_key(|task| (node(task).map(node_name), service(task), task.slot(), &task.created_at));
     let rows = html! { @for task in sorted.iter().take(MAX_ROWS) {

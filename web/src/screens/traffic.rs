@@ -12,7 +12,6 @@ use skep_model::history::History;
 use skep_model::routes::{CertificateSource, HttpRoute};
 use skep_model::service::Service;
 
-use super::ALL;
 use super::services::port;
 use crate::error::{Result, optional};
 use crate::metrics::MetricsSource;
@@ -22,6 +21,7 @@ use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
 use crate::view::parts::{Tone, ago, count, empty, more, nothing, part, section, sentence, table};
 use crate::view::range;
+use crate::queries::ALL;
 
 const MAX_ROWS: usize = 200;
 const MAX_MARKS: u64 = 8;
@@ -156,5 +156,6 @@ fn network_table(networks: &[Network], services: &[Service]) -> Markup {
 
 fn is_member(service: &Service, network: &Network) -> bool {
     let mut named = service.spec.task_template.iter().flat_map(|task| task.networks.iter().flatten());
-    named.any(|attachment| attachment.target == network.id) || service.endpoint.virtual_ips.iter().any(|virtual_ip| virtual_ip.network_id == network.id)
+    named.any(|attachment| attachment.target == network.id)
+        || service.endpoint.virtual_ips.iter().any(|virtual_ip| virtual_ip.network_id == network.id)
 }

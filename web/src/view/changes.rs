@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use skep_client::difference::Difference;
 use skep_client::revisions::ChangedValues;
-use skep_model::stack::{RevisionDetails, StackAction, StackChange};
+use skep_model::revision::{RevisionDetails, StackAction, StackChange};
 
 use super::parts::{ago, count};
 

@@ -94,10 +94,13 @@ impl Timeline<'_> {
         let seconds = step * series.0.len().max(1) as i64;
         let time = |second| clock(Timestamp::from_second(second).unwrap_or_default());
         let share = |at: &str| Some((at.parse::<Timestamp>().ok()?.as_second() - start) as f32 / seconds as f32);
-        let marks =
-            self.marks.iter().filter_map(|(at, name)| Some((share(at).filter(|fraction| *fraction >= 0.0)?.min(1.0), name)));
+        let marks = self
+            .marks
+            .iter()
+            .filter_map(|(at, name)| Some((share(at).filter(|fraction| *fraction >= 0.0)?.min(1.0), name)));
         let marks: Vec<_> = marks.collect();
-        let values: Vec<_> = series.0.iter().map(|value| value.map(|number| unit.format(number)).unwrap_or_default()).collect();
+        let values: Vec<_> =
+            series.0.iter().map(|value| value.map(|number| unit.format(number)).unwrap_or_default()).collect();
         html! {
             figure.chart data-start=(start) data-step=(step) data-values=(values.join("|")) {
                 figcaption {
@@ -138,7 +141,9 @@ pub(crate) fn sum<'a>(history: Option<&History>, names: impl IntoIterator<Item =
     let all = history.map(|history| history.services.as_slice()).unwrap_or_default();
     let mut sum = ServiceHistory::default();
     // The API sorts them by name.
-    for one in names.into_iter().filter_map(|name| all.get(all.binary_search_by(|service| service.name.as_str().cmp(name)).ok()?))
+    for one in names
+        .into_iter()
+        .filter_map(|name| all.get(all.binary_search_by(|service| service.name.as_str().cmp(name)).ok()?))
     {
         sum.tasks.add(&one.tasks);
         sum.cpu.add(&one.cpu);

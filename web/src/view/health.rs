@@ -29,8 +29,10 @@ impl<'a> Health<'a> {
         let mut conditions: Vec<_> = report.conditions.iter().rev().collect();
         // The last entry for a key stays: the first among the worst.
         conditions.sort_by_key(|condition| std::cmp::Reverse(tone(condition)));
-        let has_id = |condition: &&&Condition| matches!(condition.object.kind, SubjectKind::Node | SubjectKind::Service);
-        let by_id = conditions.iter().filter(has_id).map(|&condition| (condition.object.id.as_str(), condition)).collect();
+        let has_id =
+            |condition: &&&Condition| matches!(condition.object.kind, SubjectKind::Node | SubjectKind::Service);
+        let by_id =
+            conditions.iter().filter(has_id).map(|&condition| (condition.object.id.as_str(), condition)).collect();
         let by_stack = conditions.iter().map(|&condition| (condition.object.stack.as_str(), condition)).collect();
         Self { report, by_id, by_stack }
     }
@@ -57,7 +59,8 @@ impl<'a> Health<'a> {
     }
 
     pub(crate) fn of_volume(&self, name: &str) -> Badge {
-        let is_own = |condition: &&Condition| condition.object.kind == SubjectKind::Volume && condition.object.name == name;
+        let is_own =
+            |condition: &&Condition| condition.object.kind == SubjectKind::Volume && condition.object.name == name;
         let worst = self.report.conditions.iter().filter(is_own).min_by_key(|condition| tone(condition));
         self.state(worst.as_ref(), Tone::Good.badge("ready"))
     }
@@ -145,6 +148,10 @@ fn message(condition: &Condition) -> Markup {
     // The name of a service keeps its case.
     let name = &condition.object.name;
     let starts_with_name = condition.message.split([' ', '.']).next() == Some(name.as_str());
-    let text = if starts_with_name { skep_common::text::message(&condition.message, 2000) } else { sentence(&condition.message) };
+    let text = if starts_with_name {
+        skep_common::text::message(&condition.message, 2000)
+    } else {
+        sentence(&condition.message)
+    };
     Place::of_condition(&condition.object).map_or_else(|| html! { (text) }, |place| place.link(&text))
 }

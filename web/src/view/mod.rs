@@ -3,6 +3,7 @@
 pub(crate) mod changes;
 pub(crate) mod chart;
 pub(crate) mod diagram;
+mod error;
 pub(crate) mod health;
 pub(crate) mod layout;
 pub(crate) mod link;

@@ -39,9 +39,14 @@ pub(crate) fn store_dump(output: &mut dyn Read, volume: &Path, into: &Path) -> i
 /// Unpacks an archive of the directory `volume` into the directory `into`.
 pub(crate) fn store_archive(output: &mut dyn Read, volume: &Path, into: &Path) -> io::Result<()> {
     let limits = Limits { archive_bytes: UNLIMITED, unpacked_bytes: UNLIMITED, ..Limits::default() };
-    skep_image::extract_files(output, File::open(into)?.into(), Owners::default(), false, &limits).map_err(|error| {
-        io::Error::other(format!("its output can't be unpacked as a tar archive: {}", skep_common::error_chain(&error)))
-    })?;
+    skep_image::extract_files(output, File::open(into)?.into(), Owners::default(), false, &limits).map_err(
+        |error| {
+            io::Error::other(format!(
+                "its output can't be unpacked as a tar archive: {}",
+                skep_common::error_chain(&error)
+            ))
+        },
+    )?;
     // After a restore, the database would not find its files, and begin with empty ones.
     if !fs::read_dir(into)?.flatten().any(|entry| volume.join(entry.file_name()).symlink_metadata().is_ok()) {
         return Err(io::Error::other("its archive has none of the names at the top of the volume"));

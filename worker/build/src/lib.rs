@@ -23,12 +23,12 @@
 //! 5. The changes of a step become a layer (`worker/image/src/snapshot.rs`), the last state an image.
 #![forbid(unsafe_code)]
 
+mod backend;
 mod commit;
 mod content;
 pub mod context;
 mod copy;
 pub mod dockerfile;
-mod backend;
 mod files;
 mod image;
 mod incoming;
@@ -50,9 +50,9 @@ use std::path::PathBuf;
 use jiff::Timestamp;
 use skep_image::Reference;
 
+pub use backend::{BuildBackend, Directory, Execution, LayerMount, Memory, Printer, SecretFile};
 pub use commit::{Commit, CommitError, commit};
 pub use dockerfile::{Dockerfile, RunNetwork};
-pub use backend::{Directory, Execution, BuildBackend, LayerMount, Memory, Printer, SecretFile};
 pub use incoming::{Entry, Incoming};
 pub use outgoing::Outgoing;
 pub use outline::{Input, Outline};

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use skep_image::{CacheMount, Workspace};
 
+use crate::backend::{Directory, LayerMount, Memory, SecretFile};
 use crate::content::CacheKey;
 use crate::dockerfile::{Mount, MountKind, Run, RunNetwork, Sharing};
-use crate::backend::{Directory, LayerMount, Memory, SecretFile};
 use crate::image::Image;
 use crate::plan::Origin;
 use crate::solve::{Context, Files, blocking};

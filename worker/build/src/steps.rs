@@ -133,8 +133,7 @@ impl Context {
         });
         let (found, key) = found.await?;
         let work = {
-            let (workspace, backend, below) =
-                (Arc::clone(&self.workspace), Arc::clone(&self.backend), below.clone());
+            let (workspace, backend, below) = (Arc::clone(&self.workspace), Arc::clone(&self.backend), below.clone());
             blocking(move || {
                 let upper = workspace.directory()?;
                 let into = Root::new(merge(&workspace, &*backend, &below, &upper)?);

@@ -24,8 +24,8 @@ use crate::network::node::NodeNetwork;
 use crate::network::settings::NetworkSettings;
 use crate::network::task_attachments::TaskAttachments;
 use crate::records::Records;
-use crate::tasks::TaskChanges;
 use crate::volumes::{self, Volumes};
+use crate::container::tasks::TaskChanges;
 
 /// How long supervisors may take to end with the daemon.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -47,7 +47,6 @@ mod events;
 mod names;
 mod network;
 mod records;
-mod tasks;
 mod volumes;
 
 pub use container::build::{BuildStep, StepLimits};
@@ -74,8 +73,8 @@ pub use network::node::{NodeNetwork, SwarmAddresses};
 pub use network::record::{DEFAULT_NETWORK, NewAddresses, NewNetwork};
 pub use network::settings::{NetworkSettings, Pool};
 pub use skep_lifecycle::{Exit, Health, HealthStatus, Owner, Phase};
-pub use tasks::admission::{check_http_port, check_image, missing_paths};
-pub use tasks::{Agent, HttpEndpoint, TaskContainer, Tasks, task_container_id};
+pub use container::tasks::admission::{check_http_port, check_image, missing_paths};
+pub use container::tasks::{Agent, HttpEndpoint, TaskContainer, Tasks, task_container_id};
 pub use volumes::{
     ANONYMOUS_LABEL, ContentUsage, DRIVER as VOLUME_DRIVER, IncomingVolume, LastBackup, NewVolume, PresentVolume,
     StandbyStore, VOLUMES_LABEL, VolumeClaims, VolumeContent, VolumeInventory, VolumePlace, VolumeSnapshot, Volumes,

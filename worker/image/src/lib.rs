@@ -46,6 +46,7 @@ mod store;
 mod tarstream;
 mod transfer;
 mod unpack;
+mod proof;
 
 pub use adopt::{Adoption, UnpackedLayer};
 pub use cache::mount::{CacheMount, DirectoryAccess};
@@ -66,5 +67,5 @@ pub use store::{Image, Loaded, Store};
 pub use transfer::download::Download;
 pub use transfer::fetched::Fetched;
 pub use transfer::portable::Portable;
-pub use transfer::proof::{LayerDigests, Proven};
+pub use proof::{LayerDigests, Proven};
 pub use unpack::Owners;

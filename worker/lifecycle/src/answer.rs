@@ -50,7 +50,8 @@ impl Readiness {
     /// The [`Answer::readiness`] of the first port that is not ready. Each is compared with the same port of the former
     /// tasks, so that one which always fails does not excuse the others.
     pub fn of_ports(answers: &Answers, former: &Answers, is_overdue: bool, is_chosen: bool) -> Self {
-        let mut ports = answers.iter().map(|(port, answer)| answer.readiness(former.get(port).copied(), is_overdue, is_chosen));
+        let mut ports =
+            answers.iter().map(|(port, answer)| answer.readiness(former.get(port).copied(), is_overdue, is_chosen));
         ports.find(|readiness| *readiness != Self::Ready).unwrap_or(Self::Ready)
     }
 
@@ -95,7 +96,8 @@ mod tests {
 
     #[test]
     fn an_error_counts_unless_the_former_version_is_no_better() {
-        let (ready, failing) = ([Readiness::Ready; 2], |failed_check| [Readiness::Pending, Readiness::Failing(failed_check)]);
+        let (ready, failing) =
+            ([Readiness::Ready; 2], |failed_check| [Readiness::Pending, Readiness::Failing(failed_check)]);
         for (what, own, former, expected) in [
             ("a good release", Good, Some(Good), ready),
             ("a bad one", Error(500), Some(Good), failing(FailedCheck::Error(500))),

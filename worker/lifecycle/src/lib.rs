@@ -24,11 +24,13 @@ mod restart;
 pub mod standby;
 mod task;
 pub mod volume;
+mod readiness;
 
 pub use answer::{Answer, Answers};
 pub use command::{AfterRun, Command};
 pub use exclusive::{Exclusive, conflict};
-pub use facts::{Container, Exit, Facts, Failure, FailedCheck, Process, Readiness, Restarts, Sandbox};
+pub use facts::{Container, Exit, Facts, Failure, Process, Restarts, Sandbox};
+pub use readiness::{FailedCheck, Readiness};
 pub use goal::{Desired, Goal, Owner};
 pub use health::{Check, Health, HealthStatus, Probe};
 pub use lifecycle::{Lifecycle, RECONNECT_GRACE};

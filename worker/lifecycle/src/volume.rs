@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use skep_proto::v1::{VolumeClaim, DataVersion};
+use skep_proto::v1::{DataVersion, VolumeClaim};
 
 /// How often the generation of a volume in use rises. Each step costs two log entries for a node; a reset that loses
 /// less time may go unnoticed.
@@ -55,7 +55,10 @@ pub fn next_data_version(
     used: VolumeUse,
     identity: u64,
 ) -> Option<DataVersion> {
-    let after = |data_version: DataVersion| DataVersion { generation: data_version.generation.saturating_add(1), ..data_version };
+    let after = |data_version: DataVersion| DataVersion {
+        generation: data_version.generation.saturating_add(1),
+        ..data_version
+    };
     if claim.superseded {
         return own.map(|own| DataVersion { generation: 0, ..own });
     }
@@ -101,7 +104,8 @@ mod tests {
             ("adopted", (1, 7, 0), Some((2, 0, 9)), Idle, true, (1, 7, 1)),
             ("a restored backup", (1, 0, 5), None, Idle, true, (1, 0, 6)),
         ] {
-            let claim = VolumeClaim { has_data: true, data_version: Some(data_version(expected)), ..VolumeClaim::default() };
+            let claim =
+                VolumeClaim { has_data: true, data_version: Some(data_version(expected)), ..VolumeClaim::default() };
             assert_eq!(admits(&claim, own.map(data_version)), is_admitted, "{what}");
             assert_eq!(next_data_version(&claim, own.map(data_version), used, 9), Some(data_version(next)), "{what}");
             let untimed = next_data_version(&VolumeClaim { untimed: true, ..claim }, own.map(data_version), used, 9);

@@ -422,7 +422,7 @@ impl Cgroups {
 
     /// Removes the cgroups between `path` and [`WORKLOADS`] that have no children.
     pub(crate) fn remove_empty_ancestors(&self, path: &Path) {
-        let shared = path.ancestors().skip(1).take_while(|above| crate::workloads::name(above).starts_with('_'));
+        let shared = path.ancestors().skip(1).take_while(|above| crate::cgroup::name(above).starts_with('_'));
         for group in shared.flat_map(|above| self.existing(above)) {
             let _ = fs::remove_dir(group);
         }
@@ -530,6 +530,11 @@ fn remove_tree(group: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     }
+}
+
+/// The last part of a cgroup's path.
+pub(crate) fn name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -45,12 +45,11 @@ pub use security::apparmor::Error as AppArmorError;
 pub use security::caps::Error as CapabilityError;
 pub use security::seccomp::Error as SeccompError;
 pub use security::selinux::{Error as SeLinuxError, Labels, PolicyError as SeLinuxPolicyError, Relabel};
-pub use shim::fence::Fence;
 pub use shim::protocol::Attach;
 pub use shim::shim_main;
 pub use shim::user_namespace::creating_as;
 pub use spec::{
-    ContainerSpec, Device, DeviceRate, Error as SpecError, FileSystem, Ids, InjectedFile, MAX_FILES_BYTES, MAX_LAYERS,
+    Fence, ContainerSpec, Device, DeviceRate, Error as SpecError, FileSystem, Ids, InjectedFile, MAX_FILES_BYTES, MAX_LAYERS,
     Mount, Names, Namespace, Namespaces, ProcessSpec, Propagation, Resources, Seccomp, Security, Streams, Tree, Ulimit,
     valid_id,
 };

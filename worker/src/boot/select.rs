@@ -70,7 +70,9 @@ pub(super) fn to_start(stored: &Assignments, own_id: &str) -> (Assignments, Vec<
 /// The data-path addresses of the other nodes with endpoints, by node id.
 pub(super) fn remote_nodes(restored: &Assignments, own_id: &str) -> BTreeMap<String, IpAddr> {
     let nodes = restored.kinds().filter_map(|kind| match kind {
-        Kind::Endpoint(endpoint) if endpoint.node_id != own_id => Some((endpoint.node_id.clone(), endpoint.data_path_address.parse().ok()?)),
+        Kind::Endpoint(endpoint) if endpoint.node_id != own_id => {
+            Some((endpoint.node_id.clone(), endpoint.data_path_address.parse().ok()?))
+        }
         _ => None,
     });
     nodes.collect()
@@ -95,7 +97,8 @@ pub(crate) fn to_confirm(
     status: impl Fn(&TaskId) -> Option<TaskStatus>,
 ) -> TaskReadiness {
     // The packets of a lost node are dropped, so its connections would hang.
-    let shared: Vec<_> = assignments.peer(caller).into_iter().filter(|(_, peer)| !peer.lost).map(|(id, _)| id).collect();
+    let shared: Vec<_> =
+        assignments.peer(caller).into_iter().filter(|(_, peer)| !peer.lost).map(|(id, _)| id).collect();
     let confirm = |assigned: &TaskAssignment| {
         let task = assigned.task.as_ref()?;
         let status = status(task.id()).unwrap_or_default();
@@ -126,7 +129,8 @@ pub(super) fn to_stop(restored: &Assignments) -> Assignments {
 
 fn reason_to_wait(stored: &Assignments, assigned: &TaskAssignment, task: &Task) -> Option<String> {
     let spec = assigned.spec.as_ref()?;
-    let volume = spec.container().mounts.iter().find(|mount| mount.r#type() == MountType::Volume && !mount.source.is_empty());
+    let volume =
+        spec.container().mounts.iter().find(|mount| mount.r#type() == MountType::Volume && !mount.source.is_empty());
     // No other node takes over the directories of a global service.
     let directory = spec.container().exclusive_mounts().find(|_| task.slot != 0);
     if task.job {

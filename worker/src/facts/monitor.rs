@@ -72,12 +72,13 @@ impl Monitor {
             let error = driver.borrow().last_error.clone().map(|error| Kind::Network(NetworkFault { error }));
             facts.set_faults(FaultSource::Network, network.observe(error));
             let obstacle = self.engine.network().driver().obstacle();
-            let obstacle = obstacle.map(|obstacle| Kind::Firewall(FirewallFault { error: obstacle.message, advice: obstacle.advice }));
+            let obstacle = obstacle
+                .map(|obstacle| Kind::Firewall(FirewallFault { error: obstacle.message, advice: obstacle.advice }));
             facts.set_faults(FaultSource::Firewall, firewall.observe(obstacle));
             let expiry = self.connector.overdue_certificate().map(|at| CertificateFault { expires_ns: unix_ns(at) });
             facts.set_faults(FaultSource::Certificate, certificate.observe(expiry.map(Kind::Certificate)));
-            let is_healthy =
-                self.disks.is_healthy() && [&memory, &network, &firewall, &certificate].iter().all(|tracker| tracker.is_healthy());
+            let is_healthy = self.disks.is_healthy()
+                && [&memory, &network, &firewall, &certificate].iter().all(|tracker| tracker.is_healthy());
             pause(started, if is_healthy { INTERVAL } else { FAULT_INTERVAL }).await;
         }
     }

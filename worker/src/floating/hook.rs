@@ -51,7 +51,8 @@ impl HookRun {
                 }
                 sender.send_modify(|results| {
                     results.has_succeeded |= error.is_none();
-                    results.last_error = error.as_ref().map(|error| format!("the hook {} fails: {error}", program.display()));
+                    results.last_error =
+                        error.as_ref().map(|error| format!("the hook {} fails: {error}", program.display()));
                 });
                 sleep(if error.is_some() { RETRY_DELAY } else { REPEAT_INTERVAL }).await;
             }

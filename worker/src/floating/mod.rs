@@ -2,7 +2,6 @@
 //! agrees. No manager takes part: they only choose the voters. [`skep_net_plan::lease`] has the rules.
 
 mod hook;
-mod voter;
 mod votes;
 
 use std::net::Ipv4Addr;
@@ -20,13 +19,12 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::assignments::Assignments;
 use crate::state::WorkerState;
 use hook::HookRun;
-pub(crate) use voter::Voter;
 use votes::{Tally, Votes};
+use crate::floating_voter;
 
 /// The time between two renewals, and between two checks of the router.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -39,43 +37,30 @@ const ANNOUNCEMENTS: u64 = 10;
 /// How long a node whose hook has failed leaves the address to the others. That is enough for two of them to try.
 const HOOK_PAUSE: Duration = Duration::from_secs(30);
 
-/// The task that takes and renews the address. It outlives the other parts of a daemon that stops.
-#[derive(Default)]
-pub(crate) struct FloatingLoop {
-    stop: CancellationToken,
-    task: TaskTracker,
-}
-
-impl FloatingLoop {
-    pub(crate) fn start(&self, worker: Arc<WorkerState>, hook: Option<PathBuf>, router_fails: Arc<AtomicBool>) {
-        let stop = self.stop.clone();
-        self.task.spawn(Box::pin(async move {
-            let candidacy = watch::Sender::new(false);
-            let holder = Candidate { votes: Votes::new(Arc::clone(&worker)), worker: &worker, hook, claim: None };
-            let deadline = async {
-                stop.cancelled().await;
-                sleep(INTERVAL).await;
-            };
-            tokio::select! {
-                () = check_router(&worker, &router_fails, &candidacy) => {}
-                () = holder.run(candidacy.subscribe(), &stop) => {}
-                () = deadline => {}
-            }
-        }));
-    }
-
-    /// Renews the address for the last time. It then expires, unless the next daemon renews it in time.
-    pub(crate) async fn stop(&self) {
-        self.stop.cancel();
-        self.task.close();
-        self.task.wait().await;
-    }
+/// Starts the task that takes and renews the address.
+pub(crate) fn start(worker: Arc<WorkerState>, hook: Option<PathBuf>, router_fails: Arc<AtomicBool>) {
+    let (stop, task) = (worker.floating.stop.clone(), worker.floating.task.clone());
+    task.spawn(Box::pin(async move {
+        let candidacy = watch::Sender::new(false);
+        let holder = Candidate { votes: Votes::new(Arc::clone(&worker)), worker: &worker, hook, claim: None };
+        let deadline = async {
+            stop.cancelled().await;
+            sleep(INTERVAL).await;
+        };
+        tokio::select! {
+            () = check_router(&worker, &router_fails, &candidacy) => {}
+            () = holder.run(candidacy.subscribe(), &stop) => {}
+            () = deadline => {}
+        }
+    }));
 }
 
 /// Publishes whether this node may have the address.
 async fn check_router(worker: &WorkerState, router_fails: &AtomicBool, candidacy: &watch::Sender<bool>) {
     let mut assigned = worker.assigned.subscribe();
-    let may_hold = |all: &Arc<Assignments>| all.floating().is_some_and(|floating| voter::may_hold(floating, &worker.voter.node_id));
+    let may_hold = |all: &Arc<Assignments>| {
+        all.floating().is_some_and(|floating| floating_voter::may_hold(floating, &worker.voter.node_id))
+    };
     loop {
         let works = async {
             // Without host names, the address leads to the published ports.

@@ -10,12 +10,12 @@ use skep_image::{Image, Reference};
 use skep_proto::v1::ImageFault;
 use skep_proto::v1::node_fault::Kind;
 use skep_registry::Credentials;
+use tokio::sync::watch;
 
 use super::arrivals::Transfer;
 use super::{FetchError, Images, fetch_from_registry};
 use crate::assignments::Assignments;
-use crate::facts::FaultSource;
-use crate::state::WorkerState;
+use crate::facts::{Facts, FaultSource};
 
 /// Each round reads the record of each image. The damage is not urgent, because containers use the unpacked files.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -23,19 +23,19 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const MAX_REPORTED: usize = 32;
 
 /// Runs until it is dropped.
-pub(crate) async fn watch(worker: Arc<WorkerState>) {
+pub(crate) async fn watch(images: Arc<Images>, facts: Facts, assigned: watch::Receiver<Arc<Assignments>>) {
     loop {
-        let store = Arc::clone(worker.images.registries.store());
+        let store = Arc::clone(images.registries.store());
         let found = tokio::task::spawn_blocking(move || store.damaged_images()).await;
         // The monitor reports a disk that can't be read.
         let damaged = found.ok().and_then(Result::ok).unwrap_or_default();
         let names = damaged.iter().take(MAX_REPORTED).map(display_name).collect();
         let fault = (!damaged.is_empty()).then_some(Kind::Image(ImageFault { names }));
-        worker.facts.set_faults(FaultSource::Images, fault);
+        facts.set_faults(FaultSource::Images, fault);
         if !damaged.is_empty() {
-            let used = images_of_tasks(&worker.assigned.borrow());
+            let used = images_of_tasks(&assigned.borrow());
             for (pinned, auth) in used {
-                if let Err(error) = Box::pin(repair(&worker.images, &pinned, &auth)).await {
+                if let Err(error) = Box::pin(repair(&images, &pinned, &auth)).await {
                     tracing::warn!(image = pinned, %error, "a damaged image can't be pulled again");
                 }
             }

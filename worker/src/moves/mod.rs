@@ -144,7 +144,8 @@ impl Moves {
                 let may_be_last = |name: &str| {
                     let claim = current.node().and_then(|node| node.volumes.iter().find(|claim| claim.name == name));
                     // The volume may be gone before the managers know that.
-                    !is_informed || claim.is_some_and(|claim| claim.may_be_lost || (claim.needed && !volumes.is_present(name)))
+                    !is_informed
+                        || claim.is_some_and(|claim| claim.may_be_lost || (claim.needed && !volumes.is_present(name)))
                 };
                 Ok(volumes.expire_retained(SystemTime::now(), may_be_last))
             });

@@ -18,7 +18,9 @@ pub(super) fn sandbox(assigned: &TaskAssignment) -> Option<ConfinedSandbox> {
 }
 
 pub(super) fn nodes(assignments: &Assignments, own_id: &NodeId) -> Nodes {
-    let Some(own) = assignments.machines().find(|machine| machine.node_id == own_id.as_str()) else { return Nodes::default() };
+    let Some(own) = assignments.machines().find(|machine| machine.node_id == own_id.as_str()) else {
+        return Nodes::default();
+    };
     let has_router = own.router && assignments.router().is_some();
     let is_stranger = assignments.node().is_some_and(|node| node.stranger_to_routers);
     let mut nodes = Nodes { own_ports: ports(own).collect(), ..Nodes::default() };
@@ -47,6 +49,8 @@ pub(super) fn nodes(assignments: &Assignments, own_id: &NodeId) -> Nodes {
 }
 
 fn ports(machine: &MachineAssignment) -> impl Iterator<Item = (Protocol, u16)> {
-    let port = |config: &PortConfig| Some((skep_engine::protocol(config.protocol()), u16::try_from(config.published_port).ok()?));
+    let port = |config: &PortConfig| {
+        Some((skep_engine::protocol(config.protocol()), u16::try_from(config.published_port).ok()?))
+    };
     machine.open_ports.iter().filter_map(port)
 }

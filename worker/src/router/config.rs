@@ -34,7 +34,8 @@ pub(super) fn of(assignments: &Assignments, settings: &RouterSettings, ingress: 
                 for port in other_ports.into_iter().map(Some).chain([None]) {
                     let (site, id) = (tasks.entry((&endpoint.service_id, port)).or_default(), &endpoint.task_id);
                     site.tasks.insert(id.clone(), SocketAddr::new(address.ip(), port.unwrap_or(address.port())));
-                    site.traffic_states.extend(traffic_state(endpoint).map(|traffic_state| (id.clone(), traffic_state)));
+                    site.traffic_states
+                        .extend(traffic_state(endpoint).map(|traffic_state| (id.clone(), traffic_state)));
                     site.tls_tasks.extend(has_tls.then(|| id.clone()));
                 }
             }

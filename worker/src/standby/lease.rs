@@ -40,7 +40,9 @@ impl Standbys {
             }
             orders.retain(|order| order.epoch != 0 && self.engine.volumes().obeys_epoch(&order.volumes, order.epoch));
             renewals.retain(|(id, epoch), _| orders.iter().any(|order| order.id == *id && order.epoch == *epoch));
-            self.report(|facts| facts.unanswered_epochs.retain(|epoch| orders.iter().any(|order| order.epoch == *epoch)));
+            self.report(|facts| {
+                facts.unanswered_epochs.retain(|epoch| orders.iter().any(|order| order.epoch == *epoch))
+            });
             for order in orders {
                 let entry = renewals.entry((order.id.clone(), order.epoch));
                 entry.or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(Arc::clone(self).renew(order))));
@@ -69,7 +71,9 @@ impl Standbys {
     /// Changes the deadlines. Returns the changes that are not finished.
     fn apply(&self, changes: LeaseChanges, stored: &LeaseChanges) -> LeaseChanges {
         // A deadline begins only when this node can ask for the lease, which needs all volumes of the epoch.
-        let unstored = Vec::from_iter(changes.iter().filter(|change| stored.get(change.0) != Some(change.1)).map(|change| *change.1));
+        let unstored = Vec::from_iter(
+            changes.iter().filter(|change| stored.get(change.0) != Some(change.1)).map(|change| *change.1),
+        );
         let is_unfinished = |(name, change): &(String, LeaseChange)| {
             let is_stored = !unstored.contains(change);
             let applied = self.engine.volumes().change_lease(name, *change, is_stored);

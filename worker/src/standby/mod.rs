@@ -92,7 +92,8 @@ impl Standbys {
         loop {
             let current = Arc::clone(&assigned.borrow_and_update());
             let StandbyOrders { outgoing, incoming } = orders_in(&current);
-            for (id, task) in Vec::from_iter(tasks.extract_if(.., |id, _| incoming.iter().all(|order| order.id != *id))) {
+            for (id, task) in Vec::from_iter(tasks.extract_if(.., |id, _| incoming.iter().all(|order| order.id != *id)))
+            {
                 task.abort();
                 drop(task.await);
                 self.copies.lock().remove(&id);
@@ -106,7 +107,10 @@ impl Standbys {
             }
             let wanted = current.node().filter(|_| current.is_confirmed()).map(|node| {
                 let superseded = node.volumes.iter().filter(|claim| claim.superseded).map(|claim| claim.name.clone());
-                (BTreeSet::from_iter(outgoing.into_iter().chain(incoming).map(|order| order.id)), Vec::from_iter(superseded))
+                (
+                    BTreeSet::from_iter(outgoing.into_iter().chain(incoming).map(|order| order.id)),
+                    Vec::from_iter(superseded),
+                )
             });
             if let Some((ids, superseded)) = wanted.clone().filter(|_| wanted != applied) {
                 let volumes = self.engine.volumes().clone();

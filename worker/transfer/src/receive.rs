@@ -9,8 +9,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, FallocateFlags, FileType, Mode, OFlags, fallocate, linkat, mkdirat, mknodat, openat, symlinkat,
-    syncfs, unlinkat,
+    AtFlags, FallocateFlags, FileType, Mode, OFlags, fallocate, linkat, mkdirat, mknodat, openat, symlinkat, syncfs,
+    unlinkat,
 };
 use skep_proto::v1::tree_change::Kind;
 use skep_proto::v1::{FileData, FileHole, NamedFile, RegularFile, SpecialFile, TreePiece};

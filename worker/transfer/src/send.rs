@@ -15,7 +15,7 @@ use skep_proto::v1::tree_change::Kind;
 use skep_proto::v1::{NamedFile, RegularFile, SpecialFile, TreeChange, TreePiece};
 
 use crate::blocks::{self, BlockComparison, SentBlock};
-use crate::fingerprint::{Horizon, Fingerprint};
+use crate::fingerprint::{Fingerprint, Horizon};
 use crate::walk::{ENTRY_BYTES, Pinned, measure, unreadable};
 use crate::{Error, MAX_PIECE_BYTES, attributes};
 

@@ -17,8 +17,6 @@ use rustix::io::Errno;
 use crate::root::{self, Root, at};
 use crate::{Owner, room};
 
-/// Maximum depth of directories.
-pub const MAX_DEPTH: usize = 256;
 /// The kernel's maximum size of an extended attribute in bytes.
 const MAX_XATTR: usize = 64 << 10;
 

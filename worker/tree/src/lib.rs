@@ -22,10 +22,10 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, Uid, openat, renameat, unlinkat};
 use rustix::io::Errno;
 
-pub use copy::{Exact, MAX_DEPTH, Rules, attributes, copy, copy_directory, write};
+pub use copy::{Exact, Rules, attributes, copy, copy_directory, write};
 pub use link::link_directory;
 pub use room::{DiskUsage, Supply, Threshold, check as check_room, check_tree as check_room_for_tree, spare_bytes};
-pub use root::Root;
+pub use root::{MAX_DEPTH, Root};
 
 /// User and group of a file by number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -9,8 +9,9 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use crate::copy::{MAX_DEPTH, attributes, times};
+use crate::copy::{attributes, times};
 use crate::{Owner, root};
+use crate::root::MAX_DEPTH;
 
 /// Marks a directory of an overlay layer that hides the one below it.
 const OPAQUE: &str = "trusted.overlay.opaque";

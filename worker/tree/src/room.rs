@@ -72,7 +72,8 @@ impl DiskUsage {
     /// Refuses to write `bytes` if that would use the reserve.
     pub fn check_room(&self, bytes: u64) -> io::Result<()> {
         if Threshold::RESERVE_INODES.is_crossed(self.inodes) {
-            let why = format!("the last {} inodes of the disk are kept for the node and its containers", self.inodes.free);
+            let why =
+                format!("the last {} inodes of the disk are kept for the node and its containers", self.inodes.free);
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));
         }
         let reserve = Threshold::RESERVE_BYTES.of(self.bytes);
@@ -80,8 +81,9 @@ impl DiskUsage {
             return Ok(());
         }
         let (free, reserve) = (self.bytes.free >> 20, reserve >> 20);
-        let why =
-            format!("{free} MiB are free, and {reserve} MiB of the disk are kept for the state of the node and its swarm");
+        let why = format!(
+            "{free} MiB are free, and {reserve} MiB of the disk are kept for the state of the node and its swarm"
+        );
         Err(io::Error::new(io::ErrorKind::StorageFull, why))
     }
 }

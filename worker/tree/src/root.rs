@@ -12,10 +12,12 @@ use rustix::fs::{
 use rustix::io::Errno;
 pub use skep_common::path::clean;
 
-use crate::{MAX_DEPTH, Owner};
+use crate::Owner;
 
 pub use rustix::fs::{FileType as Kind, Stat};
 
+/// Maximum depth of directories.
+pub const MAX_DEPTH: usize = 256;
 /// Links that one path may lead through, as many as the kernel follows.
 const MAX_LINKS: usize = 40;
 /// `openat2` gives up on a path with `..` when it races with a rename or a mount anywhere on the machine.

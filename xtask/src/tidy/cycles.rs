@@ -35,7 +35,8 @@ pub(super) fn check(world: &World) -> Vec<String> {
         }
         for (from, to) in cyclic {
             let (dir, from, to) = (&krate.dir, from.join("::"), to.join("::"));
-            errors.push(format!("{dir}/src: `{from}` imports `{to}` in a cycle; move the shared item to a lower module"));
+            errors
+                .push(format!("{dir}/src: `{from}` imports `{to}` in a cycle; move the shared item to a lower module"));
         }
     }
     errors

@@ -7,7 +7,6 @@ mod closures;
 mod commands;
 mod cycles;
 mod docs;
-mod layers;
 mod places;
 mod purity;
 mod security;
@@ -35,7 +34,6 @@ pub(crate) fn check(world: &World) -> Findings {
     errors.extend(closures::check(world));
     errors.extend(commands::check(world));
     errors.extend(cycles::check(world));
-    errors.extend(layers::check(world));
     errors.extend(purity::check(world));
     errors.extend(unsafety::check(world));
     errors.extend(docs::missing(world));

@@ -4,7 +4,17 @@
 use crate::source::{code, lines_with};
 use crate::world::World;
 
-const PURE: &[&str] = &["skep-state", "skep-domain", "skep-admission", "skep-plan", "skep-stacks", "skep-health", "skep-lifecycle", "skep-nftables", "skep-net-plan"];
+const PURE: &[&str] = &[
+    "skep-state",
+    "skep-domain",
+    "skep-admission",
+    "skep-plan",
+    "skep-stacks",
+    "skep-health",
+    "skep-lifecycle",
+    "skep-nftables",
+    "skep-net-plan",
+];
 
 /// Libraries of data structures, encodings and calendars.
 const MAY_USE: &[&str] = &[

@@ -260,8 +260,10 @@ impl Converter<'_> {
         files.mounts.push(directory(target));
         for file in found {
             let below = Path::new(target).join(file.path.strip_prefix(source).unwrap_or(&file.path));
-            let is_hidden =
-                below.ancestors().take_while(|ancestor| *ancestor != Path::new(target)).any(|ancestor| files.targets.contains(ancestor));
+            let is_hidden = below
+                .ancestors()
+                .take_while(|ancestor| *ancestor != Path::new(target))
+                .any(|ancestor| files.targets.contains(ancestor));
             match file.info.kind {
                 _ if is_hidden => {}
                 PathKind::Directory(_) => files.mounts.push(directory(&with_slashes(&below))),

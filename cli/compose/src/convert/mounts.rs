@@ -12,10 +12,10 @@ use skep_model::docker::{
 
 use super::objects::DataKind;
 use super::{Converter, given, options};
-use crate::budget::VALUE_BYTES;
 use crate::error::{Problem, Result};
 use crate::files::clean;
 use crate::model::{ByteSize, ComposeMountType, ComposeService, DataReference, ServiceMount, TmpfsSettings};
+use crate::syntax::cost::VALUE_BYTES;
 
 /// Where the memory that processes share is mounted.
 const SHARED_MEMORY: &str = "/dev/shm";

@@ -3,8 +3,8 @@
 use skep_common::env_file::{self, Syntax};
 
 use super::variables::{Environment, Interpolation};
-use crate::budget::VALUE_BYTES;
 use crate::error::Problem;
+use crate::syntax::cost::VALUE_BYTES;
 
 /// Adds the variables of a file to `found`. A value may refer to the variables of `outer` and, after those, to the ones
 /// in `found`. A name without a value gets that of `outer`.

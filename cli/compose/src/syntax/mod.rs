@@ -7,6 +7,7 @@ mod scalars;
 pub(crate) mod variables;
 pub(crate) mod words;
 pub(crate) mod yaml;
+pub(crate) mod cost;
 
 use std::collections::BTreeMap;
 

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
 use super::{Members, Yaml, scalars};
-use crate::budget::{Budget, MAPPING_BYTES, MAX_NESTING, VALUE_BYTES};
+use crate::budget::Budget;
 use crate::error::Problem;
+use crate::syntax::cost::{MAPPING_BYTES, MAX_NESTING, VALUE_BYTES};
 
 /// The key that inserts the members of other mappings.
 const MERGE_KEY: &str = "<<";

@@ -108,7 +108,9 @@ async fn ls(client: &Client, stack: Option<&str>, format: Option<&str>) -> Resul
     table.column("Stack", "STACK", |quota| &quota.stack).essential();
     table.column("Kind", "KIND", |quota| &quota.kind).essential();
     table.column("Used", "USED", |quota| quota.used.map(|used| amount(quota, used)).unwrap_or_default()).essential();
-    table.column("Limit", "LIMIT", |quota| quota.limit.map_or("unlimited".to_owned(), |limit| amount(quota, limit))).essential();
+    table
+        .column("Limit", "LIMIT", |quota| quota.limit.map_or("unlimited".to_owned(), |limit| amount(quota, limit)))
+        .essential();
     table.column("Source", "SOURCE", |quota| if quota.default { "default" } else { "set" });
     table.print_as(format)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::ffi::OsString;
 
 use anyhow::{Result, bail, ensure};
 use clap::Subcommand;
@@ -218,7 +219,7 @@ pub(crate) struct UpdateArgs {
 }
 
 /// Runs a command.
-pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
+pub(crate) async fn run(client: &Client, command: Command, node_flags: &[OsString]) -> Result<ExitCode> {
     let api = client.containers();
     match command {
         Command::Run(args) => return attach::run(client, args).await,
@@ -260,7 +261,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
             download::write(api.export(&container).await?, output.as_deref()).await?
         }
         Command::Port { container } => ports(client, &container).await?,
-        Command::Top { view, container: None, .. } => top::run(client, &view).await?,
+        Command::Top { view, container: None, .. } => top::run(client, &view, node_flags).await?,
         Command::Top { view, container: Some(container), options } => {
             stats::processes(client, &container, &options, view.only_format()?).await?;
         }

@@ -35,7 +35,10 @@ pub(crate) async fn ls(client: &Client, args: LsArgs) -> Result<()> {
     let (args, length) = (&args.list, args.list.max_chars(MAX_COMMAND));
     let mut table = Table::new(&containers);
     table.column("ID", "CONTAINER ID", |container| container.id.as_deref().map(|id| args.id(id))).low_priority();
-    table.column("Image", "IMAGE", |container| container.image.as_deref().map(|name| image(name, args))).shortens_to(14).keeps_end();
+    table
+        .column("Image", "IMAGE", |container| container.image.as_deref().map(|name| image(name, args)))
+        .shortens_to(14)
+        .keeps_end();
     table.column("Command", "COMMAND", |container| command(container, length)).low_priority().grows_from(MAX_COMMAND);
     table.column("CreatedAt", "CREATED AT", |container| human::date_unix(container.created.unwrap_or(0))).hidden();
     table.column("RunningFor", "CREATED", |container| human::ago_unix(container.created.unwrap_or(0))).low_priority();
@@ -74,7 +77,9 @@ fn networks(container: &ContainerSummary) -> String {
 /// The names of the volumes, and the sources of other mounts.
 fn mounts(container: &ContainerSummary) -> String {
     let mounts = container.mounts.iter().flatten();
-    mounts.filter_map(|mount| mount.name.as_deref().filter(|name| !name.is_empty()).or(mount.source.as_deref())).join(",")
+    mounts
+        .filter_map(|mount| mount.name.as_deref().filter(|name| !name.is_empty()).or(mount.source.as_deref()))
+        .join(",")
 }
 
 fn port(port: &PortSummary) -> String {

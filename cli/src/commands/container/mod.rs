@@ -11,6 +11,7 @@ mod top;
 mod usage;
 
 use std::process::ExitCode;
+use std::ffi::OsString;
 
 use anyhow::Result;
 use clap::Subcommand;
@@ -68,9 +69,9 @@ pub(crate) struct LogsArgs {
 }
 
 /// Runs a command.
-pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
+pub(crate) async fn run(client: &Client, command: Command, node_flags: &[OsString]) -> Result<ExitCode> {
     match command {
-        Command::Lifecycle(command) => return lifecycle::run(client, command).await,
+        Command::Lifecycle(command) => return lifecycle::run(client, command, node_flags).await,
         Command::Prune { filters, force } => {
             if force || prompt::confirmed("WARNING! This will remove all stopped containers.")? {
                 let pruned = client.containers().prune(&Filters::parse(&filters)?).await?;

@@ -18,7 +18,9 @@ pub(super) async fn resources(client: &Client, containers: &[String], format: Op
     table.column("ID", "CONTAINER ID", |stats| stats.id.as_deref().map(human::short_id)).low_priority();
     table.column("Name", "NAME", name).essential().shortens_to(16);
     table.column("CPUPerc", "CPU %", cpu).essential();
-    table.column("MemUsage", "MEM USAGE / LIMIT", |stats| memory(stats).map(human::binary_size).join(" / ")).essential();
+    table
+        .column("MemUsage", "MEM USAGE / LIMIT", |stats| memory(stats).map(human::binary_size).join(" / "))
+        .essential();
     table.column("MemPerc", "MEM %", |stats| percent(memory(stats)));
     table.column("NetIO", "NET I/O", network);
     table.column("BlockIO", "BLOCK I/O", blocks);

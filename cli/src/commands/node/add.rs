@@ -12,7 +12,7 @@ use skep_common::Hinted;
 use skep_model::docker::{Node, NodeSpecRoleEnum as Role, NodeState};
 use skep_model::swarm::JoinRequest;
 
-use crate::installer::{self, PreparedMachine, BinaryFlags, SshLogin};
+use crate::installer::{self, BinaryFlags, PreparedMachine, SshLogin};
 use crate::ui::output::{error_text, join_errors};
 
 /// How long a node may take until it is ready.

@@ -8,8 +8,8 @@ use skep_common::Hinted;
 use skep_common::phrases::{commit_not_deployed, short_commit};
 use skep_model::conditions::{ConditionKind, Severity};
 use skep_model::source::{FollowRequest, FollowSettings, SourceDetails};
-use skep_model::stack::DeploymentResult;
 use tokio::time::{sleep, timeout};
+use skep_model::revision::DeploymentResult;
 
 use super::watch;
 use crate::flags::parse;
@@ -95,7 +95,9 @@ pub(super) async fn follow(client: &Client, flags: FollowFlags) -> Result<()> {
     match timeout(ATTEMPT_TIMEOUT, await_revision(client, &stack)).await.map_err(late)?? {
         Ok((commit, revision)) => {
             line(format!("Commit {} is revision {revision} of stack {stack}", short_commit(&commit)))?;
-            match earlier.is_some_and(|previous| previous.revision == revision && previous.result == DeploymentResult::Deployed) {
+            match earlier
+                .is_some_and(|previous| previous.revision == revision && previous.result == DeploymentResult::Deployed)
+            {
                 true => require_health(client, &stack).await,
                 false => watch::deployment(client, &stack, revision, &[]).await,
             }
@@ -119,14 +121,18 @@ async fn await_revision(client: &Client, stack: &str) -> Result<Result<(String, 
     let bars = Bars::stderr();
     let _spinner = bars.spinner("Reading the commit and building its images");
     loop {
-        let SourceDetails { commit, revision, refusal, poll_error, paused, git_sync_service, .. } = read(client, stack).await?;
+        let SourceDetails { commit, revision, refusal, poll_error, paused, git_sync_service, .. } =
+            read(client, stack).await?;
         if let Some(revision) = revision {
             return Ok(Ok((commit, revision)));
         }
         let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
-        let fault = conditions.into_iter().find(|condition| condition.object.name == git_sync_service && STUCK.contains(&condition.kind));
+        let fault = conditions
+            .into_iter()
+            .find(|condition| condition.object.name == git_sync_service && STUCK.contains(&condition.kind));
         let pause = paused.then(|| "Git sync is paused".to_owned());
-        let mut obstacles = [refusal, poll_error].into_iter().chain(pause).chain(fault.map(|condition| condition.message));
+        let mut obstacles =
+            [refusal, poll_error].into_iter().chain(pause).chain(fault.map(|condition| condition.message));
         if let Some(why) = obstacles.find(|text| !text.is_empty()) {
             return Ok(Err(commit_not_deployed(&commit, &why)));
         }

@@ -5,7 +5,8 @@ use skep_client::Client;
 use skep_client::revisions::ServiceHistories;
 use skep_model::conditions::SubjectKind;
 use skep_model::source::SourceDetails;
-use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails};
+use skep_model::stack::StackDetails;
+use skep_model::revision::{DeploymentResult, RevisionDetails};
 
 use super::plan;
 use crate::ui::output::{self, ListArgs};
@@ -31,7 +32,11 @@ pub(super) async fn ls(client: &Client, args: &ListArgs) -> Result<()> {
         .low_priority();
     let follows = stacks.iter().any(|stack| stack.source.is_some());
     table.column("Source", "FOLLOWS", |stack| stack.source.as_ref().map(SourceDetails::location)).shown_if(follows);
-    table.column("LastPoll", "LAST POLL", |stack| stack.source.as_ref().map(|source| last_poll(source, &stack.revisions))).shown_if(follows);
+    table
+        .column("LastPoll", "LAST POLL", |stack| {
+            stack.source.as_ref().map(|source| last_poll(source, &stack.revisions))
+        })
+        .shown_if(follows);
     if let Some(health) = HealthColumn::read(client, args).await {
         health.add_to(&mut table, SubjectKind::Stack, |stack| &stack.name);
     }

@@ -3,9 +3,9 @@
 mod deploy;
 mod files;
 mod follow;
+mod git;
 #[cfg(target_os = "linux")]
 mod git_sync;
-mod git;
 mod history;
 mod plan;
 mod watch;

@@ -8,7 +8,8 @@ use skep_client::{Client, OrNone};
 use skep_common::Hinted;
 use skep_model::conditions::ConditionKind::{Starting, Updating};
 use skep_model::conditions::Severity;
-use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails, StackProgress};
+use skep_model::stack::{StackDetails, StackProgress};
+use skep_model::revision::{DeploymentResult, RevisionDetails};
 
 use crate::ui::bars::Bars;
 use crate::ui::progress::display::{Display, Status};
@@ -80,7 +81,9 @@ pub(super) async fn print_urls(client: &Client, stack: &str) -> Result<()> {
 /// them.
 async fn critical_conditions(client: &Client, stack: &str) -> Vec<String> {
     let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
-    let critical = conditions.into_iter().filter(|condition| condition.object.stack == stack && condition.severity == Severity::Critical);
+    let critical = conditions
+        .into_iter()
+        .filter(|condition| condition.object.stack == stack && condition.severity == Severity::Critical);
     critical.map(|condition| condition.message).take(MAX_REMARKS).collect()
 }
 
@@ -89,7 +92,10 @@ pub(super) async fn starting_tasks(client: &Client, stack: &str) {
     let started = Instant::now();
     while started.elapsed() < START_TIMEOUT {
         let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
-        if !conditions.iter().any(|condition| condition.object.stack == stack && matches!(condition.kind, Starting | Updating)) {
+        if !conditions
+            .iter()
+            .any(|condition| condition.object.stack == stack && matches!(condition.kind, Starting | Updating))
+        {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -135,8 +141,7 @@ impl<'a> DeploymentWatcher<'a> {
         let subject = format!("revision {revision} of stack {stack}");
         match own.result {
             DeploymentResult::Deployed if own.problems.is_empty() => {
-                let restores =
-                    own.restores.map(|to| format!(" (rollback to revision {to})")).unwrap_or_default();
+                let restores = own.restores.map(|to| format!(" (rollback to revision {to})")).unwrap_or_default();
                 // The result may be old, and does not depend on what has happened since.
                 critical_conditions(self.client, stack).await.iter().for_each(|text| output::warning(text));
                 let deployed = Tone::Good.paint("deployed");

@@ -5,7 +5,7 @@ use skep_client::{Client, NodeAddress, SshAddress};
 use skep_common::Hinted;
 
 use crate::contexts;
-use crate::installer::{PreparedMachine, BinaryFlags, SshLogin};
+use crate::installer::{BinaryFlags, PreparedMachine, SshLogin};
 use crate::ui::output::{line, warning};
 
 /// A checked `ssh://[USER@]HOST[:PORT]`.

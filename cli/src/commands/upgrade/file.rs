@@ -16,7 +16,7 @@ const GZIP: [u8; 2] = [0x1f, 0x8b];
 /// The path of the binary in an archive ends with this.
 const IN_ARCHIVE: &str = "bin/skep";
 
-/// A binary file that the nodes of one architecture get.
+/// A binary that the nodes of one architecture get.
 pub(super) struct NewBinary {
     /// The architecture for which it was built, as `uname -m` prints it.
     pub(super) architecture: &'static str,

@@ -24,7 +24,7 @@ use crate::flags::parse;
 use crate::ui::output::{error_text, line};
 use crate::ui::style::Tone;
 use crate::ui::table::Table;
-use next::{Next, BinaryReport, Role, Targets, UpgradeNode, UpgradeState};
+use next::{BinaryReport, Next, Role, Targets, UpgradeNode, UpgradeState};
 use replace::{POLL_INTERVAL, REPEAT};
 
 /// How long managers may take to become ready for the next step.
@@ -161,7 +161,8 @@ const OUTDATED: &str = "to be replaced";
 const BLOCKED: &str = "stops the upgrade";
 
 fn print_plan(members: &[&UpgradeNode], targets: &Targets, format: Option<&str>) -> Result<()> {
-    let version = |member: &&UpgradeNode| member.facts().map_or("unknown".to_owned(), |facts| facts.version.to_string());
+    let version =
+        |member: &&UpgradeNode| member.facts().map_or("unknown".to_owned(), |facts| facts.version.to_string());
     let mut table = Table::new(members);
     table.column("Node", "NODE", |member| &member.name).essential();
     table.column("Role", "ROLE", |member| member.role);

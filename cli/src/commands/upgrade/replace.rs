@@ -8,8 +8,8 @@ use futures::stream;
 use skep_client::nodes::NodeExt as _;
 use skep_client::{Client, Error, Filters};
 use skep_common::Hinted;
-use skep_model::docker::{NodeState, TaskState};
 use skep_model::binary::BinaryFacts;
+use skep_model::docker::{NodeState, TaskState};
 use skep_model::task::Task;
 use tokio::time::Instant;
 

@@ -313,7 +313,8 @@ fn unplaced_text(service: &str, Progress { running, wanted, unplaced, .. }: &Pro
     let lines: String = unplaced.iter().map(|task| format!("\n  {}: {}", task.name, task.reason)).collect();
     let wanted = (*wanted).max(running + unplaced.len() as u64);
     let text = format!("service {service} is incomplete: {running}/{wanted} tasks are up to date and running{lines}");
-    let hint = "the tasks start as soon as a node is suitable; add a node, or change replicas, constraints or reservations";
+    let hint =
+        "the tasks start as soon as a node is suitable; add a node, or change replicas, constraints or reservations";
     Hinted::new(text, hint).to_string()
 }
 

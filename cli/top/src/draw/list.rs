@@ -67,7 +67,8 @@ impl Field {
     }
 
     fn cell(self, row: &ListRow, width: u16) -> Line<'static> {
-        let metric = |value: Option<f64>, text: fn(f64) -> String| value.map_or("–".dim(), |number| text(number).into());
+        let metric =
+            |value: Option<f64>, text: fn(f64) -> String| value.map_or("–".dim(), |number| text(number).into());
         let graph = |series, min_scale| sparkline(series, width.into(), min_scale).dim();
         // The top is above the highest value, or constant memory would fill the whole graph.
         let peak_memory = row.trends.memory.values().fold(0.0, f32::max);
@@ -113,7 +114,8 @@ fn columns(app: &App, room: u16) -> Vec<(Field, u16)> {
     use Field::*;
     let place = if app.tab == Tab::Tasks { Node } else { Count };
     let all = [Name, State, place, Cpu, CpuGraph, Memory, MemoryGraph, Network, NetworkGraph, Requests, Disk];
-    let mut columns: Vec<_> = all.into_iter().map(|column| (column, column.width(&app.rows))).filter(|sized| sized.1 > 0).collect();
+    let mut columns: Vec<_> =
+        all.into_iter().map(|column| (column, column.width(&app.rows))).filter(|sized| sized.1 > 0).collect();
     let needed = |columns: &[(Field, u16)]| columns.iter().map(|(_, width)| width + GAP).sum::<u16>();
     // The graph of the metric that sorts the list stays longest.
     let [first, second, last] = match app.sort {

@@ -61,7 +61,7 @@ pub struct BinaryFacts {
     /// The versions of the binary and of its formats.
     #[serde(flatten)]
     pub version: BinaryVersion,
-    /// The digest of the binary file, `sha256:…`.
+    /// The digest of the binary, `sha256:…`.
     pub digest: String,
     /// Architecture of the node, as `uname -m` prints it.
     pub architecture: String,
@@ -91,7 +91,7 @@ pub struct ManagerFacts {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ReplaceQuery {
-    /// The digest of the new binary file, `sha256:…`.
+    /// The digest of the new binary, `sha256:…`.
     pub digest: String,
 }
 

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+pub mod binary;
 pub mod build;
 pub mod conditions;
 pub mod container;
@@ -14,7 +15,6 @@ pub mod history;
 pub mod import;
 pub mod moves;
 pub mod notifications;
-pub mod binary;
 pub mod recovery;
 pub mod routes;
 pub mod service;
@@ -25,6 +25,7 @@ pub mod swarm;
 pub mod task;
 pub mod usage;
 pub mod volume;
+pub mod revision;
 
 pub use bollard_stubs::models as docker;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::stack::{DeploymentResult, RevisionDetails};
+use crate::revision::{DeploymentResult, RevisionDetails};
 
 /// Which files a stack follows, and how.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -102,7 +102,8 @@ fn outcome(number: u64, revisions: &[RevisionDetails]) -> String {
     let own = revisions.iter().find(|revision| revision.revision == number).map(|revision| revision.result);
     let rollback = revisions.iter().find(|revision| revision.undoes == Some(number));
     let is_rolled_back = rollback.is_some_and(|rollback| rollback.result == DeploymentResult::Deployed);
-    let result = own.or(rollback.map(|_| if is_rolled_back { DeploymentResult::RolledBack } else { DeploymentResult::Failed }));
+    let result =
+        own.or(rollback.map(|_| if is_rolled_back { DeploymentResult::RolledBack } else { DeploymentResult::Failed }));
     let words = match result {
         Some(DeploymentResult::Deploying) => "is being deployed",
         Some(DeploymentResult::Deployed) => "was deployed",

@@ -11,19 +11,19 @@ use axum::extract::Request;
 use http::StatusCode;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
+use skep_admission::access::{Permit, Right};
 use skep_common::text;
 use skep_proto::v1::{AuditEntries, AuditEntry, ObjectKind, Rights};
 use tokio::sync::Notify;
-use skep_admission::access::{Permit, Right};
 
 use super::limited::resolve;
 use crate::backends::Authority;
 use crate::protocol::caller::{Caller, ClientOrigin};
 use crate::protocol::clock;
 use crate::protocol::query::parameter;
-use crate::routes::route::{Access, On};
-use crate::routes::target::Target;
 use crate::{ApiError, Swarm};
+use crate::protocol::route::{Access, On};
+use crate::protocol::target::Target;
 
 /// The most entries that wait for a leader.
 const MAX_WAITING: usize = 2000;

@@ -12,7 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::ApiError;
 use crate::protocol::lists::{CHUNK_BYTES, is_list};
-use crate::routes::route::Route;
+use crate::protocol::route::Route;
 
 /// The time until an answer begins. It includes the upload of a build context.
 const ANSWER_TIMEOUT: Duration = Duration::from_hours(1);

@@ -13,6 +13,7 @@ use http::{StatusCode, header};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use skep_admission::access::{HIDDEN, Permit, Right, hide_variable};
 use skep_engine::spec::SERVICE_LABEL;
 use skep_model::history::History;
 use skep_model::volume::{Volume, VolumeList};
@@ -20,7 +21,6 @@ use skep_proto::STACK_LABEL;
 use skep_proto::v1::Rights;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
-use skep_admission::access::{HIDDEN, Permit, Right, hide_variable};
 
 use crate::ApiError;
 use crate::backends::Authority;
@@ -96,7 +96,8 @@ pub(super) async fn containers(permit: &Permit, limit: usize, response: Response
 
 /// The metrics of services. Those of whole nodes are visible, as the nodes are.
 pub(super) async fn history(permit: &Permit, response: Response) -> Result<Response, ApiError> {
-    edit(response, |history: &mut History| history.services.retain(|service| permit.sees_service_named(&service.name))).await
+    edit(response, |history: &mut History| history.services.retain(|service| permit.sees_service_named(&service.name)))
+        .await
 }
 
 /// The details of a container of `stack`.

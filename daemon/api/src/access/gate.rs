@@ -9,24 +9,24 @@ use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use parking_lot::Mutex;
+use skep_admission::access::tokens::Credential;
+use skep_admission::access::{Permit, is_unlimited};
 use skep_budget::Account;
 use skep_common::Hinted;
 use skep_common::token::{self, TokenText};
 use tokio::sync::Notify;
-use skep_admission::access::tokens::Credential;
-use skep_admission::access::{Permit, is_unlimited};
 
 use super::attempts::{Attempts, WINDOW};
 use super::audit::AuditLog;
 use super::budget::{self, RequestTurn};
-use super::connection::ConnectionHandle;
 use super::limited::Limiter;
 use crate::backends::Authority;
 use crate::protocol::caller::{Caller, ClientOrigin};
 use crate::protocol::lists::ListTurns;
-use crate::routes::route::{On, Route};
-use crate::routes::target::Target;
 use crate::{ApiError, Swarm};
+use crate::protocol::route::{On, Route};
+use crate::protocol::connection::ConnectionHandle;
+use crate::protocol::target::Target;
 
 /// How often the credentials of open connections are checked. A connection ends at the second check that fails, so that
 /// the request which revokes its own token gets an answer.
@@ -227,7 +227,8 @@ impl Gate {
                 .ok_or_else(|| unauthenticated("the token is unknown, revoked or expired"))
         };
         // A request that waits keeps no state, and gets the rights that hold at its turn.
-        let (is_limited, account) = principal().map(|principal| (!is_unlimited(principal.permit.rights()), principal.account))?;
+        let (is_limited, account) =
+            principal().map(|principal| (!is_unlimited(principal.permit.rights()), principal.account))?;
         self.clients.lock().register(connection, (account.clone(), credential.clone()))?;
         self.connected.notify_one();
         if is_limited {
@@ -289,7 +290,7 @@ fn refusal(error: ApiError) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::connection::Closable;
+    use crate::protocol::connection::Closable;
 
     #[test]
     fn more_sockets_give_no_more_connections() {

@@ -6,14 +6,14 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
+use skep_admission::access::quotas;
+use skep_admission::access::tokens::Credential;
 use skep_model::access::{
     AuditQuery, AuditRecord, CallerIdentity, GrantChange, GrantSet, NewToken, QuotaChange, QuotaSummary, TokenRequest,
     TokenRights, TokenRole, TokenSummary,
 };
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{self, AccessRole, GrantKind};
-use skep_admission::access::tokens::Credential;
-use skep_admission::access::quotas;
 
 use super::gate::Gate;
 use crate::protocol::body::JsonBody;
@@ -133,8 +133,11 @@ pub(crate) async fn change_grants(
     JsonBody(change): JsonBody<GrantChange>,
 ) -> Result<StatusCode, ApiError> {
     let (add, remove) = (grants_in(change.add), grants_in(change.remove));
-    let summary: Vec<_> =
-        add.iter().map(|grant| format!("+{}", grant.value)).chain(remove.iter().map(|grant| format!("-{}", grant.value))).collect();
+    let summary: Vec<_> = add
+        .iter()
+        .map(|grant| format!("+{}", grant.value))
+        .chain(remove.iter().map(|grant| format!("-{}", grant.value)))
+        .collect();
     swarm.caller.note_object(&summary.join(" "), Some(&stack));
     swarm.control().await?.change_grants(swarm.call(v1::ChangeGrantsRequest { stack, add, remove })).await?;
     Ok(StatusCode::NO_CONTENT)

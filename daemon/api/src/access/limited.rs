@@ -13,21 +13,21 @@ use bollard_stubs::models::ExecConfig;
 use http::{Method, Uri, header};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
-use skep_proto::v1::ObjectKind;
-use tower::ServiceExt;
 use skep_admission::access::tokens::Credential;
 use skep_admission::access::{Denial, Permit, Resolved, Right};
+use skep_proto::v1::ObjectKind;
+use tower::ServiceExt;
 
 use super::filter;
 use crate::ApiError;
-use crate::containers::ListQuery;
 use crate::backends::Authority;
+use crate::containers::ListQuery;
 use crate::protocol::body::{self, JsonBody};
 use crate::protocol::caller::Caller;
 use crate::protocol::params::Params;
 use crate::protocol::query::{set_parameter, with_path};
-use crate::routes::route::{Access, Forwarding, Merged, On, Reply};
-use crate::routes::target::Target;
+use crate::protocol::route::{Access, Forwarding, Merged, On, Reply};
+use crate::protocol::target::Target;
 
 /// The most processes that are remembered for a credential: twice its connections.
 const MAX_PROCESSES: usize = 256;

@@ -10,7 +10,8 @@ use futures::future::BoxFuture;
 use procfs::{Current as _, Meminfo};
 use skep_budget::Budget;
 use skep_build::{
-    Built, Execution, BuildBackend, Options, Outgoing, Output, Plan, Printer, Progress, Repository, StepNetwork, context,
+    BuildBackend, Built, Execution, Options, Outgoing, Output, Plan, Printer, Progress, Repository, StepNetwork,
+    context,
 };
 use skep_engine::{BuildStep, StepLimits, spec};
 use skep_image::{Digest, Limits, Platform, Pruned, Reference, Store, Workspace};
@@ -24,10 +25,10 @@ use super::client::BuildClient;
 use super::download::download;
 use super::git;
 use super::owner::BuildOwner;
-use crate::buildkit::active::ActiveBuilds;
 use crate::backends::Upload;
 use crate::protocol::pipe;
 use crate::{ApiError, Images};
+use crate::build::buildkit::active::ActiveBuilds;
 
 /// The daemon's memory for the build of an administrator, whose Dockerfile may be foreign, too.
 const MAX_BYTES: usize = 512 << 20;

@@ -7,6 +7,7 @@ pub(crate) mod git;
 pub(super) mod options;
 mod owner;
 mod transcript;
+pub(crate) mod buildkit;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,7 +27,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::buildkit::query;
 use super::images::SharedBody;
 use super::{ApiError, EventKind};
 use crate::protocol::caller::Caller;
@@ -36,6 +36,7 @@ use crate::protocol::stream::{error_line, json_stream};
 use builder::Builder;
 use client::{BuildClient, StoredCredentials};
 use transcript::Transcript;
+use crate::build::buildkit::query;
 
 /// Maximum bytes of output that are buffered for a slow client. Further output is dropped.
 const MAX_UNREAD: usize = 64 << 20;

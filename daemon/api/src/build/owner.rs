@@ -1,16 +1,16 @@
 //! For whom an image is built, and what a build may do for a client with limited rights.
 
+use skep_admission::access::{Denial, Permit};
 use skep_budget::Budget;
 use skep_build::{CacheOptions, Limits, Options, StepNetwork};
 use skep_common::reach::Reach;
 use skep_image::Reference;
-use skep_plan::access::{Denial, Permit};
 
 use super::client::BuildClient;
-use crate::access::admission;
 use crate::protocol::caller::Caller;
 use crate::protocol::params::Params;
 use crate::{ApiError, Images};
+use crate::admission;
 
 /// The stack and the limits of a build.
 #[derive(Clone, Default)]

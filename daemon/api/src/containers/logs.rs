@@ -25,8 +25,8 @@ use crate::backends::{BoxStream, TaskLogs};
 use crate::protocol::caller::Caller;
 use crate::protocol::clock;
 use crate::protocol::params::{Params, Path, RESERVED};
-use crate::swarm::state::NodeSwarm;
 use crate::{ApiError, ApiVersion, Swarm};
+use crate::swarm_handle::NodeSwarm;
 
 /// Since this version, multiplexed and raw logs have different media types.
 const MEDIA_TYPES_SINCE: ApiVersion = ApiVersion(1, 42);
@@ -151,7 +151,8 @@ impl Gaps {
     fn take(&mut self, batch: &mut LogBatch) -> Vec<u8> {
         let mut notes = Vec::new();
         let name = |id: &String| self.nodes.get(id).unwrap_or(id).clone();
-        if let Some(mut beginning) = batch.beginning.take().filter(|beginning| beginning.at_ns > self.complete_since_ns) {
+        if let Some(mut beginning) = batch.beginning.take().filter(|beginning| beginning.at_ns > self.complete_since_ns)
+        {
             beginning.at_ns = beginning.at_ns.min(clock::now_ns());
             let (time, node) = (Self::time(beginning.at_ns), name(&beginning.node_id));
             notes.push(format!("the log is complete only since {time}: node {node} has removed older lines"));

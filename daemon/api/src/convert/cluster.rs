@@ -7,12 +7,11 @@ use serde_json::Value;
 use skep_model::swarm::UnlockKey;
 use skep_proto::v1;
 
-use crate::swarm::unlock_key;
-
 use super::{
     Error, annotations, created, lossless, map_in, map_out, name_of, signed, some_each, some_map, some_number,
     some_text, unsigned, updated, version, write,
 };
+use crate::convert::unlock_key;
 
 /// Name of the cluster object; clients expect this one.
 const NAME: &str = "default";

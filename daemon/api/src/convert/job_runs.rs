@@ -39,7 +39,7 @@ pub(crate) fn out(service: &v1::Service) -> JobRuns {
         task_id: run.task_id.clone(),
         count: run.count,
     });
-    let next_ns = if skep_plan::orchestrate::runs::is_paused(service) { 0 } else { service.runs().next_ns };
+    let next_ns = if skep_domain::services::jobs::is_paused(service) { 0 } else { service.runs().next_ns };
     JobRuns {
         schedule: SCHEDULE.text(service.labels()).map(str::to_owned),
         time_zone: TIME_ZONE.read(service.labels()).to_string(),

@@ -19,6 +19,7 @@ pub(crate) mod secret;
 pub mod service;
 pub(crate) mod task;
 pub(crate) mod task_spec;
+pub mod unlock_key;
 
 use std::collections::{BTreeMap, HashMap};
 

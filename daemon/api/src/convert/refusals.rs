@@ -111,7 +111,8 @@ fn is_small(bytes: i64) -> bool {
 }
 
 fn namespaces(body: &ContainerCreateBody, host: &HostConfig) -> Result<(), Error> {
-    let [ipc, pid, uts] = [&host.ipc_mode, &host.pid_mode, &host.uts_mode].map(|mode| mode.as_deref().unwrap_or_default());
+    let [ipc, pid, uts] =
+        [&host.ipc_mode, &host.pid_mode, &host.uts_mode].map(|mode| mode.as_deref().unwrap_or_default());
     let is_known = ["", "none", "private", "shareable", "host"].contains(&ipc) || ipc.starts_with("container:");
     refuse_if(!is_known, format!("Invalid IPC mode: {ipc}"))?;
     refuse_if(!["", "host"].contains(&pid) && !pid.starts_with("container:"), format!("invalid PID mode: {pid}"))?;

@@ -3,11 +3,11 @@
 use bollard_stubs::models;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skep_domain::defaults;
+use skep_domain::rollout::{self, Rollout};
 use skep_model::service::{Progress, Revision, ScalingStep, Service, TaskProgress, UnplacedTask};
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{self, service_spec::Mode};
-use skep_domain::rollout::{Rollout, self};
-use skep_domain::defaults;
 
 use super::network::Networks;
 use super::{

@@ -136,7 +136,7 @@ fn attachment_out(attachment: &v1::TaskNetwork, networks: &Networks) -> NetworkA
 }
 
 fn take_status(task: &mut v1::Task) -> TaskStatus {
-    let state = state_out(skep_plan::progress::shown_state(task));
+    let state = state_out(skep_domain::verification::shown_state(task));
     let mut status = task.status.take().unwrap_or_default();
     let container = status.container.take().unwrap_or_default();
     // A task without a node, or that has ended, has no open ports.

@@ -1,7 +1,7 @@
 //! Converts the task template of a service.
 
 use bollard_stubs::models;
-use skep_plan::defaults;
+use skep_domain::defaults;
 use skep_proto::time::duration_ns;
 use skep_proto::v1;
 

@@ -8,7 +8,7 @@ use futures::StreamExt;
 use skep_proto::v1::{ClusterEvent, EventAction, ObjectKind, WatchEventsRequest};
 
 use super::hub::{Event, EventHub, EventKind, Scope};
-use crate::swarm::state::{Follower, Swarm};
+use crate::swarm_handle::{Follower, Swarm};
 
 /// Delay before the next attempt to open a manager's event stream.
 const RETRY_DELAY: Duration = Duration::from_millis(250);

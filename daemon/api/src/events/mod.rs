@@ -12,9 +12,10 @@ use futures::StreamExt;
 use serde_json::{Value, json};
 use skep_proto::time::UnixTime;
 use tokio_util::sync::CancellationToken;
+use skep_image::reference::Parts;
 
 use super::backends::BoxStream;
-use super::{ApiError, Event, EventHub, EventKind, Scope, images};
+use super::{ApiError, Event, EventHub, EventKind, Scope};
 use crate::protocol::clock;
 use crate::protocol::filters::Filters;
 use crate::protocol::params::Params;
@@ -84,7 +85,7 @@ fn matches_filters(event: &Event, filters: &Filters) -> bool {
     // The action `exec_start: sh` matches the filter `exec_start`.
     let action = event.action.split(':').next().unwrap_or_default();
     let name = event.attributes.get("name").map(String::as_str).unwrap_or_default();
-    let is_image = |wanted: &str, named: &str| wanted == named || wanted == images::repository(named);
+    let is_image = |wanted: &str, named: &str| wanted == named || wanted == Parts::of(named).repository;
     let object = |of: EventKind| {
         let kind = of.name();
         !filters.has(kind)

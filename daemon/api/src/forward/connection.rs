@@ -18,9 +18,9 @@ use tokio_util::io::{ReaderStream, StreamReader};
 
 use super::answer::{self, Expected};
 use super::forwarder::Forwarder;
+use crate::backends::EngineNode;
 use crate::containers::attach::{LINGER, copy_streams};
 use crate::containers::exec::{DELIVERED, RELAY};
-use crate::backends::EngineNode;
 use crate::system::unsupported::page_not_found;
 use crate::{ApiError, ApiVersion};
 

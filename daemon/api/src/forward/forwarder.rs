@@ -15,7 +15,7 @@ use tower::ServiceExt;
 
 use crate::ApiError;
 use crate::backends::OtherNodes;
-use crate::routes::route::Route;
+use crate::protocol::route::Route;
 
 /// The most processes of other nodes' containers whose node is remembered.
 const MAX_EXECS: usize = 1000;

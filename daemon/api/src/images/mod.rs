@@ -108,7 +108,7 @@ fn matches_filters(image: &Image, filters: &Filters) -> bool {
 }
 
 /// A reference without its tag and digest.
-pub(super) fn repository(reference: &str) -> &str {
+fn repository(reference: &str) -> &str {
     skep_image::reference::Parts::of(reference).repository
 }
 

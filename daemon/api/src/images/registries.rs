@@ -8,26 +8,17 @@ use http::{HeaderMap, StatusCode};
 use serde_json::{Value, json};
 use skep_registry::{Credentials, Update};
 
-use crate::access::admission;
 use crate::backends::BoxStream;
 use crate::protocol::body::JsonBody;
 use crate::protocol::caller::Caller;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::stream::{error_line, json_stream};
 use crate::{ApiError, Images};
+use crate::protocol::registry_auth::{auth, credentials};
+use crate::admission;
 
 /// Default number of search results.
 const DEFAULT_SEARCH_LIMIT: u64 = 25;
-
-/// The client's credentials for a registry, JSON in base64; empty: none.
-pub(crate) fn auth(headers: &HeaderMap) -> &str {
-    headers.get("x-registry-auth").and_then(|value| value.to_str().ok()).unwrap_or_default()
-}
-
-/// Parses the client's credentials for a registry.
-pub(crate) fn credentials(headers: &HeaderMap) -> Result<Credentials, ApiError> {
-    Credentials::from_header(auth(headers)).map_err(ApiError::bad_request)
-}
 
 /// `docker pull`. Without a tag, all tags are pulled; clients add `latest` themselves.
 pub(crate) async fn pull(

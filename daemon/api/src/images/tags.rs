@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use skep_admission::access::Permit;
+use skep_domain::tags::{PollFailure, TagQuery};
 use skep_image::Reference;
 use skep_registry::{Credentials, Error};
-use skep_domain::tags::{PollFailure, TagQuery};
-use skep_admission::access::Permit;
 
 use super::Images;
-use crate::access::admission;
+use crate::admission;
 
 /// The pause after a 429 that does not say how long it should be.
 const DEFAULT_PAUSE: Duration = Duration::from_mins(15);

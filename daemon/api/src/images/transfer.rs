@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
+use skep_admission::access::Permit;
 use skep_common::Hinted;
 use skep_image::reference::by_content;
 use skep_image::{Digest, ImageConfig, Platform, Reference};
@@ -14,7 +15,6 @@ use skep_registry::{Credentials, Distribution, Progress, RemoteImage, Update};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
-use skep_admission::access::Permit;
 
 use super::{Images, swarm};
 use crate::ApiError;

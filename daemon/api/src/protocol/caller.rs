@@ -4,11 +4,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use skep_admission::access::tokens::{Credential, Principal};
+use skep_admission::access::{Permit, is_unlimited};
 use skep_common::text;
 use skep_proto::id::OwnedTaskId;
 use skep_proto::v1::AuditEntry;
-use skep_admission::access::tokens::{Credential, Principal};
-use skep_admission::access::{Permit, is_unlimited};
 
 /// The most characters of a name in the audit log.
 const MAX_NAME: usize = 100;

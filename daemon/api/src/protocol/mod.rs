@@ -1,4 +1,4 @@
-//! What all resources share: API versions, parameters, filters, bodies and their limits.
+//! What all resources share: connections, the form of a route, API versions, parameters, filters, bodies and their limits.
 
 pub(crate) mod body;
 pub(crate) mod caller;
@@ -15,3 +15,7 @@ pub(crate) mod query;
 pub(crate) mod request_line;
 pub(crate) mod stream;
 pub(crate) mod warning;
+pub(crate) mod connection;
+pub(crate) mod route;
+pub(crate) mod target;
+pub(crate) mod registry_auth;

@@ -9,11 +9,11 @@ use skep_engine::Engine;
 use tokio_util::sync::CancellationToken;
 
 use crate::Gate;
+use crate::backends::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
 use crate::build::builder::Builder;
 use crate::containers::Containers;
-use crate::backends::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
-use crate::swarm::state::NodeSwarm;
 use crate::{EventHub, Images, UsageHistory};
+use crate::swarm_handle::NodeSwarm;
 
 /// A context as the state of a router, which clones it several times for each request.
 pub(super) struct SharedContext<T>(Arc<T>);

@@ -4,9 +4,8 @@
 mod context;
 #[cfg(test)]
 mod reference;
-pub(crate) mod route;
 mod table;
-pub(crate) mod target;
+mod row;
 #[cfg(test)]
 mod tests;
 
@@ -16,13 +15,14 @@ use axum::Router;
 use skep_backup::Backups;
 use tokio_util::sync::CancellationToken;
 
+use crate::backends::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
 use crate::build::builder::Builder;
 use crate::containers::Containers;
-use crate::backends::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
-use crate::swarm::state::NodeSwarm;
-use crate::{EventHub, MetricsState, Gate, Images, Binary, Swarm, UsageHistory};
+use crate::{Binary, EventHub, Gate, Images, MetricsState, Swarm, UsageHistory};
 use context::{AccessContext, EngineContext, RecoveryContext, SwarmContext};
-use route::{Route, Row};
+use crate::protocol::route::Route;
+use crate::routes::row::Row;
+use crate::swarm_handle::NodeSwarm;
 
 /// Routes whose handlers have their state.
 #[derive(Clone, Debug, Default)]

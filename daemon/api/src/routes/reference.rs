@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use skep_admission::access::Right;
 use skep_model::ErrorBody;
 use utoipa::OpenApi;
-use skep_admission::access::Right;
 
-use super::route::{Forwarding, Merged, On, Route};
 use super::table;
-use super::target::{PathPattern, pattern};
 use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm, system, volumes};
+use crate::protocol::route::{Forwarding, Merged, On, Route};
+use crate::protocol::target::{PathPattern, pattern};
 
 /// The routes that Skep has in addition to those of the Docker Engine API.
 #[derive(OpenApi)]
@@ -98,7 +98,7 @@ fn method(route: &Route) -> String {
 
 fn access(route: &Route) -> &'static str {
     match route.access.needs() {
-        _ if route.access == super::route::Access::Following => "admin, all stacks; Git sync",
+        _ if route.access == crate::protocol::route::Access::Following => "admin, all stacks; Git sync",
         (_, On::Machine) => "admin, all stacks",
         (Right::View, On::AllStacks) => "view, all stacks",
         (Right::View, _) => "view",

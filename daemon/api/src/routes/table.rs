@@ -9,28 +9,25 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use super::context::{AccessContext, EngineContext, RecoveryContext, SharedContext, SwarmContext};
-use super::route::Access::{Administration, Change, Delegation, ExecAndFiles, Following, Logs, Read};
-use super::route::Forwarding::{Container, ContainerInBody, Exec, Merged, Never, Node, OwnContainer, Volume};
-use super::route::Merged::{Containers, Events, History, Usage, Volumes};
-use super::route::Reply::{
-    Bytes, ContainerDetails, Details, Json, JsonLines, NewExec, Report, ReportLines, VolumeDetails,
-};
-use super::route::TimeLimit::{Client, Quick, Work};
-use super::route::Verb::{Any, Delete, Get, Head, Post, Put};
-use super::route::{On, Row, docker, skep};
 use crate::access::handlers as access;
-use crate::containers::{archive, attach, exec, lifecycle, logs, port_forward, stats, top};
 use crate::backends::NodeInfo;
+use crate::containers::{archive, attach, exec, lifecycle, logs, port_forward, stats, top};
 use crate::images::{commit, registries};
 use crate::secrets_configs::{configs, secrets};
 use crate::services::host_names;
 use crate::swarm::{backup, changes, conditions, import, notifications, recovery};
-use crate::system::{certificate, metrics, info, ping, binary, unsupported, usage, version};
+use crate::system::{binary, certificate, info, metrics, ping, unsupported, usage, version};
 use crate::volumes::backups;
-use crate::{
-    EventHub, MetricsState, Binary, build, buildkit, containers, events, images, networks, nodes, services, stacks, swarm,
-    system, tasks, volumes,
-};
+use crate::{Binary, EventHub, MetricsState, build, containers, events, images, networks, nodes, services, stacks, swarm, system, tasks, volumes};
+use crate::protocol::route::Merged::{Containers, Events, History, Usage, Volumes};
+use crate::protocol::route::Reply::{Bytes, ContainerDetails, Details, Json, JsonLines, NewExec, Report, ReportLines, VolumeDetails};
+use crate::protocol::route::Access::{Administration, Change, Delegation, ExecAndFiles, Following, Logs, Read};
+use crate::protocol::route::Verb::{Any, Delete, Get, Head, Post, Put};
+use crate::protocol::route::TimeLimit::{Client, Quick, Work};
+use crate::protocol::route::Forwarding::{Container, ContainerInBody, Exec, Merged, Never, Node, OwnContainer, Volume};
+use crate::routes::row::{Row, docker, skep};
+use crate::protocol::route::On;
+use crate::build::buildkit;
 
 pub(super) fn node() -> Vec<Row<Arc<dyn NodeInfo>>> {
     vec![
@@ -270,8 +267,8 @@ pub(super) fn unsupported() -> Vec<Row<()>> {
 
 /// All routes.
 #[cfg(test)]
-pub(super) fn all() -> Vec<super::route::Route> {
-    fn routes<S>(rows: Vec<Row<S>>) -> Vec<super::route::Route> {
+pub(super) fn all() -> Vec<crate::protocol::route::Route> {
+    fn routes<S>(rows: Vec<Row<S>>) -> Vec<crate::protocol::route::Route> {
         rows.into_iter().map(|row| row.route).collect()
     }
     [

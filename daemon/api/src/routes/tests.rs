@@ -3,9 +3,9 @@
 use axum::Router;
 use http::Method;
 
-use super::route::{Access, Forwarding, Reply, Verb};
 use super::table;
-use super::target::Target;
+use crate::protocol::target::Target;
+use crate::protocol::route::{Access, Forwarding, Reply, Verb};
 
 #[test]
 fn the_router_accepts_all_routes() {

@@ -9,7 +9,7 @@ use http::HeaderMap;
 use serde_json::json;
 use skep_common::Hinted;
 use skep_common::labels::{
-    HTTP, HTTP_PORT, HostName, PROGRAM, BINARY_PATH, SOCKET, SOCKET_PATH, SOCKET_STACKS, Value as _,
+    BINARY_PATH, HTTP, HTTP_PORT, HostName, PROGRAM, SOCKET, SOCKET_PATH, SOCKET_STACKS, Value as _,
 };
 use skep_image::{Limits, Loaded, Platform};
 use skep_model::routes::{DashboardRequest, DashboardService};

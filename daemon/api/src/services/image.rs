@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use http::{HeaderMap, StatusCode};
+use skep_admission::access::repository;
 use skep_common::Hinted;
 use skep_common::labels::IMAGE_FOLLOW;
 use skep_image::Reference;
 use skep_model::service::Revision;
 use skep_proto::v1;
-use skep_admission::access::repository;
 
-use crate::access::admission;
 use crate::backends::{ImageResolver, ResolvedImage};
-use crate::images::registries;
 use crate::{ApiError, Swarm};
+use crate::protocol::registry_auth;
+use crate::admission;
 
 /// How the name of an image is resolved.
 #[derive(Clone, Copy, Default)]
@@ -39,7 +39,7 @@ pub(crate) async fn resolve(
     NameLookup { again, never_pull, built_image }: NameLookup<'_>,
     headers: &HeaderMap,
 ) -> Result<Option<String>, ApiError> {
-    let auth = registries::auth(headers);
+    let auth = registry_auth::auth(headers);
     let is_restart = before.is_some_and(|before| before.task().force_update != spec.task().force_update);
     // A restart must not undo the rollback of a stack, run a build that was never deployed, or shorten a delay.
     let forced = again || (is_restart && spec.annotations().stack().is_none() && !follows_tag(swarm, spec).await?);
@@ -61,8 +61,9 @@ pub(crate) async fn resolve(
         if mount.r#type() != v1::MountType::Image || name(&mount.source).is_none() {
             continue;
         }
-        let former = before
-            .and_then(|before| before.mounts.iter().find(|former| former.r#type == mount.r#type && former.target == mount.target));
+        let former = before.and_then(|before| {
+            before.mounts.iter().find(|former| former.r#type == mount.r#type && former.target == mount.target)
+        });
         // Scaling must not replace the tasks of a service whose mount has no digest yet.
         if !forced && former == Some(&*mount) {
             continue;

@@ -1,4 +1,4 @@
-//! `/services/{id}/run`: keeps a one-off task while the request is open. The walk is in [`skep_plan::one_off`].
+//! `/services/{id}/run`: keeps a one-off task while the request is open. The walk is in [`skep_domain::one_off`].
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use axum::response::Response;
 use futures::StreamExt as _;
 use http::StatusCode;
 use serde_json::json;
+use skep_domain::one_off::LEASE;
 use skep_model::service::OneOffStatus;
-use skep_plan::one_off::LEASE;
 use skep_proto::id::task_container_id;
 use skep_proto::v1::{self, TaskState};
 use tokio::sync::mpsc;

@@ -12,18 +12,17 @@ use axum::extract::State;
 use axum::response::Response;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue, StatusCode};
-use skep_model::stack::{
-    DeployAnswer, DeployRequest, DocumentService, RollbackRequest, StackDetails, StackObjectKind, StackRemoval,
-};
+use skep_model::stack::{DeployAnswer, DeployRequest, DocumentService, RollbackRequest, StackDetails, StackRemoval};
 use skep_proto::v1;
 use tonic::Request;
+use skep_model::revision::StackObjectKind;
 
-use crate::access::admission;
 use crate::backends::ImageResolver;
 use crate::protocol::body::{JsonBody, LargeJson, SortedJson};
 use crate::protocol::params::Path;
 use crate::protocol::warning::with_warning;
 use crate::{ApiError, Swarm, services};
+use crate::admission;
 
 /// The number of services whose images and ports are looked up at the same time.
 const PARALLEL_LOOKUPS: usize = 16;
@@ -68,7 +67,8 @@ pub(crate) async fn deploy(
 ) -> Result<SortedJson<DeployAnswer>, ApiError> {
     let DeployRequest { mut document, prune, commit, attempt, confirmed, options } = body;
     if attempt.is_some() && swarm.caller.permit().is_some() && !swarm.caller.is_git_sync_of(&name) {
-        let text = format!("access denied: only the Git sync service of stack {name} may send an attempt; deploy without one");
+        let text =
+            format!("access denied: only the Git sync service of stack {name} may send an attempt; deploy without one");
         return Err(ApiError::new(StatusCode::FORBIDDEN, text));
     }
     let resolver = resolver.for_caller(swarm.caller.permit());

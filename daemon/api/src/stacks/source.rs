@@ -7,6 +7,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::{StatusCode, header};
 use skep_build::Repository;
+use skep_domain::source::is_open;
 use skep_model::source::{FollowAnswer, FollowRequest, GitSyncOrder, GitSyncRefusal, SourceFilesQuery};
 use skep_proto::v1::source_change::Kind;
 use skep_proto::v1::{
@@ -14,7 +15,6 @@ use skep_proto::v1::{
 };
 use tokio::time::timeout;
 use tokio_util::io::ReaderStream;
-use skep_domain::source::is_open;
 
 use super::convert;
 use crate::build::builder::Builder;

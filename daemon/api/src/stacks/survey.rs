@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use skep_admission::untrusted::PortFacts;
 use skep_common::text;
 use skep_image::ImageConfig;
 use skep_proto::HOST_NETWORK;
 use skep_proto::RequiredPath;
 use skep_proto::v1::{FindPortOwnersRequest, Mount, MountType, PortConfig, PublishMode, ServiceSpec, ServiceSurvey};
-use skep_admission::untrusted::PortFacts;
 
 use crate::Swarm;
 use crate::backends::ImageResolver;
@@ -44,7 +44,8 @@ impl Surveyor<'_> {
         survey.image_digest = skep_proto::image::digest(container).unwrap_or_default().to_owned();
         let needs_port = spec.task_http_port() == Some(0);
         let refusal = image.as_ref().and_then(|image| skep_engine::check_image(container, image, needs_port).err());
-        (survey.image_refusal, survey.image_hint) = refusal.map(|refusal| (refusal.message, refusal.hint)).unwrap_or_default();
+        (survey.image_refusal, survey.image_hint) =
+            refusal.map(|refusal| (refusal.message, refusal.hint)).unwrap_or_default();
         let architectures = architectures.iter().flatten().map(|name| text::line(name, MAX_ARCHITECTURES));
         let architectures: BTreeSet<String> = architectures.collect();
         if architectures.len() <= MAX_ARCHITECTURES {
@@ -63,7 +64,8 @@ impl Surveyor<'_> {
         let of_services = self.existing.values().flat_map(|other| &other.endpoint().ports);
         // So may an old task on the network of its node, which has no published ports.
         let old = self.existing.get(&spec.annotations().name);
-        let was_on_host = old.is_some_and(|old| old.task().networks.iter().any(|network| network.target == HOST_NETWORK));
+        let was_on_host =
+            old.is_some_and(|old| old.task().networks.iter().any(|network| network.target == HOST_NETWORK));
         let mut ports = if was_on_host { Vec::new() } else { published_ports(spec) };
         ports.retain(|port| {
             port.mode() == PublishMode::Host
@@ -73,10 +75,14 @@ impl Surveyor<'_> {
         if self.swarm.caller.permit().is_some() || (paths.is_empty() && ports.is_empty()) {
             return BTreeMap::new();
         }
-        let request =
-            FindPortOwnersRequest { ports: ports.clone(), paths: paths.iter().map(|required| required.path.clone()).collect() };
+        let request = FindPortOwnersRequest {
+            ports: ports.clone(),
+            paths: paths.iter().map(|required| required.path.clone()).collect(),
+        };
         let answers = self.swarm.cluster.survey_nodes(request).await.into_iter();
-        answers.filter_map(|answer| Some((answer.node_id.to_string(), refusal(&answer.facts, &paths, &ports)?))).collect()
+        answers
+            .filter_map(|answer| Some((answer.node_id.to_string(), refusal(&answer.facts, &paths, &ports)?)))
+            .collect()
     }
 }
 

@@ -13,11 +13,11 @@ use serde_json::Value;
 use skep_model::import::{ImportRequest, Imported, ImportedObject, ImportedSwarm, ObjectKind, Refused};
 use skep_proto::v1;
 
-use super::unlock_key;
 use crate::backends::{Addresses, Import, Init};
 use crate::protocol::body::SortedJson;
 use crate::protocol::json::{self, UnknownFields};
 use crate::{ApiError, Images, Swarm, convert, swarm};
+use crate::convert::unlock_key;
 
 /// Size limit of the body in bytes: secrets and configs of a large swarm.
 const MAX_BODY: usize = 256 << 20;

@@ -6,8 +6,6 @@ pub(crate) mod conditions;
 pub mod import;
 pub(crate) mod notifications;
 pub(crate) mod recovery;
-pub(crate) mod state;
-pub mod unlock_key;
 
 use std::time::Duration;
 

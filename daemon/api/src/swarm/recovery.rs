@@ -12,8 +12,8 @@ use skep_model::recovery::{
 use skep_model::volume::{BackupMessage, BackupProgress};
 use tokio::sync::watch;
 
-use crate::convert::write;
 use crate::backends::{BackupOrder, Restore, Restored, SwarmRecovery};
+use crate::convert::write;
 use crate::protocol::body::{JsonBody, SortedJson};
 use crate::protocol::params::{Params, Path};
 use crate::protocol::stream::json_stream;

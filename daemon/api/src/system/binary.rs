@@ -15,7 +15,7 @@ use crate::backends::Upload;
 use crate::images::SharedBody;
 use crate::protocol::params::Params;
 
-/// The binary file of the node's daemon.
+/// The binary of the node's daemon.
 pub trait Binary: Send + Sync + 'static {
     /// Describes the binary that the daemon runs now.
     fn facts(&self) -> BoxFuture<'_, Result<BinaryFacts, ApiError>>;
@@ -38,7 +38,7 @@ pub(crate) async fn facts(State(binary): State<Arc<dyn Binary>>) -> Result<Json<
 #[cfg_attr(test, utoipa::path(
     post, path = "/program", operation_id = "BinaryReplace",
     params(ReplaceQuery),
-    request_body(content_type = "application/octet-stream", description = "The binary file."),
+    request_body(content_type = "application/octet-stream", description = "The binary."),
     responses((status = 204, description = "The file is replaced, and the daemon restarts.")),
 ))]
 pub(crate) async fn replace(

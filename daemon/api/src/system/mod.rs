@@ -1,10 +1,10 @@
 //! `/system/df`: disk usage of images, containers, volumes and the build cache.
 
-pub(crate) mod certificate;
-pub(crate) mod metrics;
-pub(crate) mod info;
-pub(crate) mod ping;
 pub(crate) mod binary;
+pub(crate) mod certificate;
+pub(crate) mod info;
+pub(crate) mod metrics;
+pub(crate) mod ping;
 pub(crate) mod unsupported;
 pub(crate) mod usage;
 pub(crate) mod version;

@@ -14,8 +14,8 @@ use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::LocalContainer;
 
 use crate::ApiError;
-use crate::containers::stats::{NetworkUse, Stats};
 use crate::backends::NodeInfo;
+use crate::containers::stats::{NetworkUse, Stats};
 use crate::protocol::body::SortedJson;
 use crate::protocol::clock;
 use crate::protocol::params::Params;

@@ -2,7 +2,7 @@
 
 use crate::server::{Server, service};
 use serde_json::{Value, json};
-use skep_plan::validate;
+use skep_admission::validate;
 use skep_proto::v1;
 use skep_state::State;
 use tonic::{Code, Status};

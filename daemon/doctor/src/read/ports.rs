@@ -34,7 +34,12 @@ pub(super) fn used(wanted: &[NeededPort]) -> Vec<UsedPort> {
 /// Name and id of the process that has a socket.
 fn owner(inode: u64) -> Option<(String, u32)> {
     let has_it = |process: &Process| {
-        process.fd().into_iter().flatten().flatten().any(|fd| matches!(fd.target, FDTarget::Socket(socket) if socket == inode))
+        process
+            .fd()
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|fd| matches!(fd.target, FDTarget::Socket(socket) if socket == inode))
     };
     let stat = procfs::process::all_processes().ok()?.flatten().find(has_it)?.stat().ok()?;
     Some((stat.comm, stat.pid.cast_unsigned()))

@@ -25,7 +25,8 @@ pub(crate) fn between(before: &Counters, now: &Counters) -> Frame {
     let seconds = now.at.duration_since(before.at).as_secs_f32().max(f32::EPSILON);
     let rate = |now: u64, before: u64| now.saturating_sub(before) as f32 / seconds;
     let mut frame = Frame { weight: 1, node: node(&before.machine, &now.machine), ..Frame::default() };
-    let earlier: HashMap<_, _> = before.containers.iter().map(|container| ((&container.record.id, container.started_ns), container)).collect();
+    let earlier: HashMap<_, _> =
+        before.containers.iter().map(|container| ((&container.record.id, container.started_ns), container)).collect();
     let unused = ContainerReading::default();
     for container in &now.containers {
         let old = match earlier.get(&(&container.record.id, container.started_ns)) {

@@ -45,7 +45,9 @@ fn a_window_has_the_finest_step_that_fits() {
         (60, 361, 0, Err(QueryError::Points)),
     ] {
         let window = Window::of(&HistoryQuery { range, points, now: BEGIN + now, ..HistoryQuery::default() });
-        let found = window.map(|history| (history.step, history.points, history.start + u64::from(history.step * history.points) - BEGIN));
+        let found = window.map(|history| {
+            (history.step, history.points, history.start + u64::from(history.step * history.points) - BEGIN)
+        });
         assert_eq!(found, expected, "{range} {points} {now}");
     }
 }

@@ -57,7 +57,8 @@ fn network_interface(families: &mut Families, name: &str, link: &Path) {
     }
     let Some(members) = members else { return };
     let status = |member| text(&link.join(format!("lower_{member}/bonding_slave/mii_status")));
-    let links_up: Vec<bool> = members.split_whitespace().map(|member| status(member).as_deref() == Some("up")).collect();
+    let links_up: Vec<bool> =
+        members.split_whitespace().map(|member| status(member).as_deref() == Some("up")).collect();
     let active = links_up.iter().filter(|is_up| **is_up).count();
     families.gauge("node_bonding_slaves", "The links of a bond").add(&[("master", name)], links_up.len() as f64);
     families.gauge("node_bonding_active", "The links of a bond that are up").add(&[("master", name)], active as f64);

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_domain::services::counts::count_tasks;
+use skep_domain::text::kind_name;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{CertificateSource, HealthReport, NodeState, Severity};
 use skep_state::State;
-use skep_domain::services::counts::count_tasks;
-use skep_domain::text::kind_name;
 
 use super::families::Families;
 

@@ -11,7 +11,8 @@ use super::view::{has_host_port, is_withdrawn, update_configs};
 use super::{ClusterView, Violation, Violations};
 use crate::managers::Commit;
 use crate::script::{ScriptStep, UserRequest};
-use crate::world::{Behaviour, End, SlotId, TaskProcess, reserved_memory};
+use crate::world::{End, SlotId, TaskProcess, reserved_memory};
+use crate::script::Behaviour;
 
 /// For so long after a fault, the managers may act on what was true before it.
 const REACTION_TIME: Duration = Duration::from_secs(5);
@@ -79,7 +80,9 @@ impl Availability {
             violations.add(Violation::StoppedBeforeImage, process);
         }
         let mut others = view.world.processes_of(service).filter(|other| other.task().id != process.task().id);
-        let works = |other: &TaskProcess| !other.workload.is_broken() && (other.serves(view.now) || has_just_ended(other, view));
+        let works = |other: &TaskProcess| {
+            !other.workload.is_broken() && (other.serves(view.now) || has_just_ended(other, view))
+        };
         if !is_evicted && must_start_first(process, service) && !others.any(works) {
             violations.add(Violation::StoppedFirst, process);
         }
@@ -103,7 +106,8 @@ impl Availability {
             }
             let charged = self.gaps.iter().filter(|gap| gap.needs_budget).map(stopped);
             let charged = charged.filter(|other| other.task().service_id == process.task().service_id);
-            let slots = charged.filter(|other| has_placed_successor(other, view)).unique_by(|other| other.slot()).collect_vec();
+            let slots =
+                charged.filter(|other| has_placed_successor(other, view)).unique_by(|other| other.slot()).collect_vec();
             if view.service_of(process).is_some_and(|service| slots.len() > budget(service)) {
                 violations.add(Violation::OverBudget, slots.iter().join(", "));
             }
@@ -118,7 +122,9 @@ impl Availability {
         view: ClusterView<'_>,
         violations: &mut Violations,
     ) {
-        let Some(service) = view.service_of(new).filter(|service| new.workload.is_broken() && !service.is_job()) else { return };
+        let Some(service) = view.service_of(new).filter(|service| new.workload.is_broken() && !service.is_job()) else {
+            return;
+        };
         let Some(old) = earlier.iter().rfind(|process| process.slot() == new.slot()) else { return };
         let changed = UnixTime::from_ns(service.revision_ns);
         let was_working = old.workload.program.is_healthy()
@@ -145,7 +151,9 @@ impl Gap {
     /// A gap ends when another process of its slot serves or has failed, or when the circumstances change.
     fn is_open(&self, view: ClusterView<'_>) -> bool {
         let stopped = &view.world.processes[self.pid];
-        let Some(service) = view.service_of(stopped).filter(|service| service.yields_to.is_empty()) else { return false };
+        let Some(service) = view.service_of(stopped).filter(|service| service.yields_to.is_empty()) else {
+            return false;
+        };
         let mut others = view.world.processes_of(service).filter(|other| other.task().id != stopped.task().id);
         let closes = |other: &TaskProcess| {
             let has_failed = other.has_ended_after(self.since - REACTION_TIME) && !other.has_ended_as(End::Stopped);
@@ -219,7 +227,9 @@ fn has_placed_successor(process: &TaskProcess, view: ClusterView<'_>) -> bool {
 
 fn placed_successors<'a>(process: &'a TaskProcess, view: ClusterView<'a>) -> impl Iterator<Item = &'a Task> {
     let tasks = view.state.tasks_of_service(process.task().service_id()).map(|task| &**task);
-    tasks.filter(|task| SlotId::of(task) == process.slot() && !is_withdrawn(task) && task.observed() >= TaskState::Assigned)
+    tasks.filter(|task| {
+        SlotId::of(task) == process.slot() && !is_withdrawn(task) && task.observed() >= TaskState::Assigned
+    })
 }
 
 fn is_downloading(task: &Task, view: ClusterView<'_>) -> bool {

@@ -56,7 +56,11 @@ fn check_machine(machine: &NodeMachine, kinds: &[Kind], violations: &mut Violati
         (false, true) => violations.add(Violation::FalseCondition, format_args!("{} is not {fault}", machine.name)),
         _ => {}
     };
-    compare("absent", !machine.is_connected(), kinds.iter().any(|kind| matches!(kind, Kind::Down | Kind::Disconnected)));
+    compare(
+        "absent",
+        !machine.is_connected(),
+        kinds.iter().any(|kind| matches!(kind, Kind::Down | Kind::Disconnected)),
+    );
     if machine.is_connected() {
         compare("full", machine.disk.is_full, kinds.contains(&Kind::DiskFull));
     }
@@ -83,7 +87,8 @@ fn check_service(service: &Service, kinds: &[Kind], view: ClusterView<'_>, viola
         }
         _ => {}
     }
-    let is_complete = wanted > 0 && view.current_processes(service).filter(|process| process.serves(view.now)).count() >= wanted;
+    let is_complete =
+        wanted > 0 && view.current_processes(service).filter(|process| process.serves(view.now)).count() >= wanted;
     let shortage = kinds.iter().find(|kind| matches!(kind, Kind::Failed | Kind::Degraded | Kind::Starting));
     if let Some(kind) = shortage.filter(|_| is_complete) {
         violations.add(Violation::FalseCondition, format_args!("{name} is {kind:?}, but all its tasks serve"));

@@ -11,7 +11,8 @@ use super::view::{has_healthy_program, has_host_port, volume_of};
 use super::{ClusterView, Violation, Violations};
 use crate::managers::{Commit, Proposer};
 use crate::script::{MachineEvent, NETWORK, ScriptStep, UserRequest};
-use crate::world::{End, MEMORY_BYTES, TaskProcess, reserved_memory};
+use crate::world::{End, TaskProcess, reserved_memory};
+use crate::script::MEMORY_BYTES;
 
 /// The small network has 13 addresses. A task may need three: for itself, its node and its service.
 const MAX_USED_ADDRESSES: u32 = 10;
@@ -72,8 +73,9 @@ impl Convergence {
         view: ClusterView<'_>,
         violations: &mut Violations,
     ) {
-        let has_just_succeeded =
-            |process: &TaskProcess| process.has_ended_as(End::Succeeded) && process.has_ended_after(view.now - COMMIT_TIME);
+        let has_just_succeeded = |process: &TaskProcess| {
+            process.has_ended_as(End::Succeeded) && process.has_ended_after(view.now - COMMIT_TIME)
+        };
         for deployment in view.state.stacks().flat_map(|stack| &stack.deployments) {
             if deployment.result() == DeploymentResult::Failed
                 && self.failed_deployments.insert(deployment.started_ns)
@@ -127,8 +129,9 @@ pub(super) fn check_plan(commit: &Commit, violations: &mut Violations) {
 
 fn check_service(service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
     let (name, wanted) = (service.name(), view.wanted(service));
-    let counts =
-        |process: &&TaskProcess| if service.is_job() { process.has_ended_as(End::Succeeded) } else { process.serves(view.now) };
+    let counts = |process: &&TaskProcess| {
+        if service.is_job() { process.has_ended_as(End::Succeeded) } else { process.serves(view.now) }
+    };
     let working = view.current_processes(service).filter(counts).count();
     let running = view.world.processes_of(service).filter(|process| process.runs()).count();
     let is_updating = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted);
@@ -146,8 +149,11 @@ fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     let Some(service) = view.service_of(process) else { return true };
     let node = process.node();
     // A task stays with its volume, which an earlier version may have brought there.
-    let earlier =
-        service.history.iter().filter_map(|revision| revision.spec.as_ref()).filter(|_| process.workload.volume.is_some());
+    let earlier = service
+        .history
+        .iter()
+        .filter_map(|revision| revision.spec.as_ref())
+        .filter(|_| process.workload.volume.is_some());
     let mut specs = earlier.map(|spec| spec.task()).chain([service.spec().task(), &process.workload.spec]);
     let is_allowed = specs.any(|spec| view.allows(spec, node));
     // A service that asks for start-first keeps its task until another node has room.

@@ -24,7 +24,9 @@ impl Jobs {
         let names = match step {
             ScriptStep::Request(UserRequest::Update(job)) => vec![job.name.clone()],
             ScriptStep::Request(UserRequest::Rollback(name)) => vec![name.clone()],
-            ScriptStep::Request(UserRequest::Deploy(services)) => services.iter().map(|service| service.name.clone()).collect(),
+            ScriptStep::Request(UserRequest::Deploy(services)) => {
+                services.iter().map(|service| service.name.clone()).collect()
+            }
             ScriptStep::Restore => view.services().map(|service| service.name().into()).collect(),
             _ => return,
         };
@@ -42,7 +44,11 @@ impl Jobs {
             let is_known = self.successes.contains(&old.task().id) || old.task().id == new.task().id;
             is_known && old.workload.spec == new.workload.spec && old.task().meta().created_at() >= requested
         };
-        if earlier.iter().filter(|process| process.has_ended_as(End::Succeeded) && process.slot() == new.slot()).any(is_repeated) {
+        if earlier
+            .iter()
+            .filter(|process| process.has_ended_as(End::Succeeded) && process.slot() == new.slot())
+            .any(is_repeated)
+        {
             violations.add(Violation::RepeatedJob, new);
         }
     }

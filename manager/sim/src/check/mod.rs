@@ -7,10 +7,10 @@ mod availability;
 mod conditions;
 mod convergence;
 mod jobs;
+mod requests;
 mod safety;
 mod success;
 mod view;
-mod requests;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;

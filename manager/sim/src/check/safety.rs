@@ -11,7 +11,8 @@ use skep_proto::v1::{MovePhase, ServiceSpec, VolumeMove};
 use super::view::volume_of;
 use super::{ClusterView, Violation, Violations};
 use crate::script::{Definition, MachineEvent, ScriptStep, UserRequest};
-use crate::world::{End, MEMORY_BYTES, TaskProcess, reserved_memory};
+use crate::world::{End, TaskProcess, reserved_memory};
+use crate::script::MEMORY_BYTES;
 
 #[derive(Default)]
 pub(super) struct Safety {
@@ -63,7 +64,9 @@ impl Safety {
 
     pub(super) fn note_adoptions(&mut self, view: ClusterView<'_>, violations: &mut Violations) {
         for volume in view.state.moving_volumes() {
-            let Some(record) = volume.moving.as_ref().filter(|record| record.adopt && record.phase() == MovePhase::Switched) else {
+            let Some(record) =
+                volume.moving.as_ref().filter(|record| record.adopt && record.phase() == MovePhase::Switched)
+            else {
                 continue;
             };
             if !record.is_failover {
@@ -78,12 +81,16 @@ impl Safety {
     }
 
     fn failovers_of(&self, process: &TaskProcess) -> impl Iterator<Item = &VolumeMove> {
-        self.failovers.values().filter(|record| process.workload.volume.iter().any(|name| record.volumes.contains(name)))
+        self.failovers
+            .values()
+            .filter(|record| process.workload.volume.iter().any(|name| record.volumes.contains(name)))
     }
 
     /// Whether the managers have reported the loss of what a process wrote at some moment.
     fn is_reported_lost(&self, process: &TaskProcess, at: UnixTime) -> bool {
-        self.failovers_of(process).filter_map(|record| record.lost).any(|lost| (lost.from_ns..lost.until_ns).contains(&at.as_ns()))
+        self.failovers_of(process)
+            .filter_map(|record| record.lost)
+            .any(|lost| (lost.from_ns..lost.until_ns).contains(&at.as_ns()))
     }
 
     /// Whether only failovers have chosen among the copies of the volume that two processes have.
@@ -106,7 +113,9 @@ impl Safety {
         let is_single = service.is_some_and(|service| new.task().meta().created_ns > service.revision_ns);
         self.single.extend(is_single.then_some(earlier.len()));
         let mut memory = reserved_memory(&new.workload.spec);
-        for (_, other) in earlier.iter().enumerate().filter(|(pid, other)| other.runs() && !self.forgotten.contains(pid)) {
+        for (_, other) in
+            earlier.iter().enumerate().filter(|(pid, other)| other.runs() && !self.forgotten.contains(pid))
+        {
             if have_same_address(new, other) {
                 violations.add(Violation::SameAddress, format_args!("{new} and {other}"));
             }
@@ -158,7 +167,9 @@ impl Safety {
             .enumerate()
             .skip(adopted.max(forgotten))
             .filter(|(_, other)| !self.is_reported_lost(other, other.started));
-        let Some((pid, last)) = writers.rfind(|(pid, other)| other.is_reported && had_same_data(pid, other)) else { return };
+        let Some((pid, last)) = writers.rfind(|(pid, other)| other.is_reported && had_same_data(pid, other)) else {
+            return;
+        };
         let was_stopped = last
             .end
             .is_some_and(|(at, end)| end == End::Stopped && at < new.started && !self.is_reported_lost(last, at));

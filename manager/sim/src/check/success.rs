@@ -65,7 +65,8 @@ fn check_update(service: &Service, view: ClusterView<'_>, violations: &mut Viola
     if update.state() == UpdateState::Completed
         && view.wanted(service) > 0
         && view.state.tasks_of_service(service.id()).any(|task| had_slot(task))
-        && let Some(broken) = view.current_processes(service).filter(is_its_task).find(|process| process.workload.is_broken())
+        && let Some(broken) =
+            view.current_processes(service).filter(is_its_task).find(|process| process.workload.is_broken())
         && broken.task().spec_version == service.spec_version
         && !is_no_worse(broken, service, view)
     {

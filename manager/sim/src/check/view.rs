@@ -10,7 +10,8 @@ use skep_state::State;
 
 use crate::managers::Managers;
 use crate::script::NODE_LABEL;
-use crate::world::{Behaviour, TaskProcess, World};
+use crate::world::{TaskProcess, World};
+use crate::script::Behaviour;
 
 #[derive(Clone, Copy)]
 pub(crate) struct ClusterView<'a> {
@@ -35,7 +36,9 @@ impl<'a> ClusterView<'a> {
 
     /// The processes that have run the present image of a service.
     pub(super) fn current_processes(self, service: &'a Service) -> impl Iterator<Item = &'a TaskProcess> {
-        self.world.processes_of(service).filter(|process| process.workload.image() == service.spec().task().container().image)
+        self.world
+            .processes_of(service)
+            .filter(|process| process.workload.image() == service.spec().task().container().image)
     }
 
     /// Whether the user allows tasks with this specification on a node.

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use skep_domain::nodes;
+use skep_domain::round::draft::Plan;
+use skep_domain::round::inputs::{Inputs, LeaderTime};
+use skep_domain::routing::AppliedRoutes;
 use skep_plan::Planner;
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeState, PortAnswer};
-use skep_domain::round::inputs::{Inputs, LeaderTime};
-use skep_domain::round::draft::Plan;
-use skep_stacks::stack::{RoundTimes, self};
-use skep_domain::routing::AppliedRoutes;
-use skep_domain::nodes;
+use skep_stacks::stack::{self, RoundTimes};
 
 use super::{Ids, Log, Proposer};
 
@@ -79,7 +79,8 @@ impl Leader {
 
     pub(crate) fn plan(&mut self, log: &Log, ids: &mut Ids, compare: bool, now: UnixTime) -> Plan {
         let disconnected = log.state.nodes().filter(|node| node.status().state() == NodeState::Disconnected);
-        self.inputs.disconnected = disconnected.map(|node| (node.id().to_owned(), clock(node.status().since()))).collect();
+        self.inputs.disconnected =
+            disconnected.map(|node| (node.id().to_owned(), clock(node.status().since()))).collect();
         (self.inputs.now, self.planned_index) = (clock(now), log.index);
 
         let mut same_ids = ids.clone();

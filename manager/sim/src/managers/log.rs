@@ -70,7 +70,8 @@ impl Log {
     /// Commits the next proposal, if it is due.
     pub(crate) fn commit(&mut self, now: UnixTime) -> Option<Commit> {
         loop {
-            let Proposal { proposer, command, basis, .. } = self.proposals.pop_front_if(|proposal| proposal.due <= now)?;
+            let Proposal { proposer, command, basis, .. } =
+                self.proposals.pop_front_if(|proposal| proposal.due <= now)?;
             if self.refusals == 0 {
                 let (proposed_at, was_current) = (UnixTime::from_ns(command.at_ns), basis == self.index);
                 return Some(Commit { proposer, proposed_at, was_current, reply: self.apply(&command) });

@@ -4,6 +4,10 @@ mod leader;
 mod log;
 mod requests;
 
+use skep_admission::validate;
+use skep_domain::autoscaling::{self, PeriodMetrics};
+use skep_domain::facts;
+use skep_health::conditions::{self, Observations, failures};
 use skep_plan::reports;
 use skep_proto::formats::WIRE;
 use skep_proto::id::{NetworkId, NodeId};
@@ -13,17 +17,13 @@ use skep_proto::v1::{
     NodeDescription, NodeSpec, NodeState, NodeStatus, Platform, RelayRequest, Resources,
 };
 use skep_state::State;
-use skep_domain::autoscaling::{PeriodMetrics, self};
-use skep_health::conditions::{Observations, failures, self};
-use skep_domain::facts;
-use skep_admission::validate;
 
 use leader::Leader;
 pub use log::Log;
 pub(crate) use log::{Commit, Proposer};
 
 use crate::script::{NETWORK, NODE_LABEL};
-use crate::world::MEMORY_BYTES;
+use crate::script::MEMORY_BYTES;
 
 /// The id of the ingress network.
 pub(crate) const INGRESS: &str = "ingress";

@@ -1,14 +1,14 @@
 //! Turns the requests of users into commands. Models `manager/src/control/`.
 
+use skep_admission::validate;
+use skep_domain::one_off;
 use skep_plan::moves::{self, MoveMode};
 use skep_plan::rebalance;
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{Action, Availability, DeployStackRequest, Node, Service, StackDocument};
-use skep_state::State;
 use skep_stacks::stack;
-use skep_domain::one_off;
-use skep_admission::validate;
+use skep_state::State;
 
 use super::{Managers, Refusal};
 use crate::script::{Definition, NODE_LABEL, NodeUpdate, UserRequest};

@@ -14,6 +14,7 @@
 //! A step that names something absent is refused or has no effect, so a script stays valid without any of its lines.
 
 mod setting;
+mod behaviour;
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use std::time::Duration;
 use strum::EnumString;
 
 pub use setting::{Definition, Setting};
-pub(crate) use setting::{NETWORK, NODE_LABEL};
+pub(crate) use behaviour::Behaviour;
+pub(crate) use setting::{MEMORY_BYTES, NETWORK, NODE_LABEL};
 
 /// A part of a script that has no meaning.
 #[derive(Debug, thiserror::Error)]

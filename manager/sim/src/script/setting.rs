@@ -11,9 +11,9 @@ use skep_proto::v1::{
     UpdateConfig, UpdateOrder,
 };
 
-use super::{Error, duration, parse};
-use crate::world::{Behaviour, MEMORY_BYTES};
+use super::{Behaviour, Error, duration, parse};
 
+pub(crate) const MEMORY_BYTES: i64 = 100 << 26;
 /// The name of a network with few addresses.
 pub(crate) const NETWORK: &str = "small";
 pub(crate) const NODE_LABEL: &str = "labelled";

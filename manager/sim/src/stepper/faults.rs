@@ -1,10 +1,10 @@
 //! What a test lets happen to machines, tasks and the leader.
 
+use skep_domain::round::inputs::LeaderTime;
 use skep_plan::Planner;
 use skep_proto::id::{NodeId, TaskId};
 use skep_proto::time::duration;
 use skep_proto::v1::{Action, PortAnswer, TaskState};
-use skep_domain::round::inputs::LeaderTime;
 
 use super::Stepper;
 use crate::script::MachineEvent;

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
 use itertools::Itertools as _;
+use skep_domain::round::draft::Plan;
+use skep_domain::round::inputs::Inputs;
 use skep_proto::id::NodeId;
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{Action, Command, CommandReply, Node, NodeState, PortAnswer, TaskState};
-use skep_state::State;
-use skep_domain::round::draft::Plan;
-use skep_domain::round::inputs::Inputs;
 use skep_stacks::stack::RoundTimes;
+use skep_state::State;
 
 use crate::check::{Checkers, ClusterView, Violation};
 use crate::managers::{Log, Managers};
@@ -89,7 +89,8 @@ impl Stepper {
         for round in 0.. {
             if round <= 1 {
                 let services = self.state.pending_tasks().filter_map(|task| self.state.service(task.service_id()));
-                let updated = services.filter(|service| service.previous_spec.is_some() || service.update_status.is_some());
+                let updated =
+                    services.filter(|service| service.previous_spec.is_some() || service.update_status.is_some());
                 replaceable = updated.count().max(replaceable);
             }
             if round == 8 + 2 * replaceable {
@@ -172,8 +173,13 @@ impl Stepper {
         let is_about_data = |kind: &Violation| matches!(kind, Violation::EmptyData | Violation::OlderData);
         assert!(found.kinds.iter().all(is_about_data), "{:#?}", found.messages);
         // Here, time can pass between the creation of a sandbox and the start of its process.
-        let attachments = self.world.machines.values().flat_map(NodeMachine::active_tasks).flat_map(|task| &task.networks);
-        assert_eq!(attachments.map(|attachment| &attachment.address).duplicates().next(), None, "two sandboxes have this address");
+        let attachments =
+            self.world.machines.values().flat_map(NodeMachine::active_tasks).flat_map(|task| &task.networks);
+        assert_eq!(
+            attachments.map(|attachment| &attachment.address).duplicates().next(),
+            None,
+            "two sandboxes have this address"
+        );
     }
 
     /// Checks that no task was stopped while it could receive traffic: all live balancers had removed it, five seconds
@@ -192,7 +198,8 @@ impl Stepper {
             let forgotten = self.state.nodes().filter(|n| up(n)).all(|n| {
                 // A node without a task on a network sends nothing there. It gets its next task after the removal of
                 // this one.
-                let sends = |id| before.is_host(id, n.id()) || before.ingress().is_some_and(|ingress| ingress.id() == id);
+                let sends =
+                    |id| before.is_host(id, n.id()) || before.ingress().is_some_and(|ingress| ingress.id() == id);
                 let mut common =
                     n.attachments.iter().filter(|a| task.networks.iter().any(|t| t.network_id == a.network_id));
                 let shares = common.any(|a| sends(a.network_id()));

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use skep_admission::validate;
 use skep_proto::formats::WIRE;
 use skep_proto::id::{NetworkId, NodeFactsId, NodeId, ServiceId};
 use skep_proto::time::NS_PER_SECOND;
@@ -9,7 +10,6 @@ use skep_proto::v1::{
     Action, Annotations, Cluster, ClusterSpec, Ipam, IpamConfig, NetworkSpec, Node, NodeDescription, NodeFacts,
     NodeSpec, NodeState, NodeStatus, NodeVolumes, Platform, Resources, Service, ServiceSpec, Task,
 };
-use skep_admission::validate;
 
 use super::Stepper;
 

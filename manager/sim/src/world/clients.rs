@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use skep_proto::time::UnixTime;
 use skep_domain::autoscaling::{HISTORY, PERIOD, PeriodMetrics, ServiceLoad};
+use skep_proto::time::UnixTime;
 
 use super::{NodeMachine, TaskProcess};
 use crate::managers::Managers;

@@ -5,14 +5,14 @@ use std::rc::Rc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
+use skep_domain::defaults::RESTART_DELAY;
 use skep_lifecycle::{
-    Command, Condition, Delay, Desired, Exclusive, Exit, Facts, Failure, FailedCheck, Goal, Lifecycle, Owner, Policy,
+    Command, Condition, Delay, Desired, Exclusive, Exit, Facts, FailedCheck, Failure, Goal, Lifecycle, Owner, Policy,
     Readiness, Sandbox, conflict,
 };
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{ContainerStatus, RestartCondition, TaskState, TaskStatus, VolumeClaim};
-use skep_domain::defaults::RESTART_DELAY;
 
 use super::disk::{Disk, Error};
 use super::routers::Routers;
@@ -120,7 +120,10 @@ impl TaskRunner {
             Command::StartContainer => self.start(host),
             Command::AwaitReady => ready!(self.probe(host)),
             Command::AwaitExit
-                if matches!(self.lifecycle.facts.readiness, Readiness::Failing(FailedCheck::Error(_) | FailedCheck::Silence)) =>
+                if matches!(
+                    self.lifecycle.facts.readiness,
+                    Readiness::Failing(FailedCheck::Error(_) | FailedCheck::Silence)
+                ) =>
             {
                 ready!(self.ask(host));
             }
@@ -150,7 +153,8 @@ impl TaskRunner {
     /// The resources are those of `exclusive` in `worker/src/translate/`.
     fn reserve(&self, host: &mut Host<'_>) -> Poll<()> {
         let Workload { task, spec, service, .. } = &*self.workload;
-        let data = spec.container().exclusive_mounts().map(|mount| format!("{} of {service}.{}", mount.source, task.slot));
+        let data =
+            spec.container().exclusive_mounts().map(|mount| format!("{} of {service}.{}", mount.source, task.slot));
         let ports = task.host_ports.iter().map(|port| port.published_port.to_string());
         let addresses = task.networks.iter().map(|network| network.address.clone());
         let wanted = data.chain(ports).chain(addresses).collect();
@@ -210,7 +214,7 @@ impl TaskRunner {
         Poll::Ready(())
     }
 
-    /// As in `worker/engine/src/tasks/status.rs`.
+    /// As in `worker/engine/src/container/tasks/status.rs`.
     pub(super) fn status(&self, now: UnixTime) -> TaskStatus {
         let (state, facts) = (self.lifecycle.task_state(), &self.lifecycle.facts);
         let exit_code = facts.exit().map_or(0, |exit| exit.code);
@@ -238,7 +242,11 @@ impl TaskRunner {
             error,
             container: exists.then(|| ContainerStatus { exit_code, ..ContainerStatus::default() }),
             unready: state == TaskState::Running && (self.pid.is_none() || facts.readiness == Readiness::Pending),
-            http_status: if let Readiness::Failing(FailedCheck::Error(status)) = facts.readiness { status.into() } else { 0 },
+            http_status: if let Readiness::Failing(FailedCheck::Error(status)) = facts.readiness {
+                status.into()
+            } else {
+                0
+            },
             lost: exit_code == LOST,
             ..TaskStatus::default()
         }

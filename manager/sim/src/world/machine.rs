@@ -16,8 +16,6 @@ use super::session::Session;
 use super::standby::StandbyMemory;
 use crate::script::MachineEvent;
 
-pub(crate) const MEMORY_BYTES: i64 = 100 << 26;
-
 #[derive(Default)]
 pub(crate) struct NodeMachine {
     pub(crate) name: String,
@@ -117,7 +115,9 @@ impl NodeMachine {
         self.disk.advance_data_versions(claims, None, now);
         let mut host =
             Host { disk: &mut self.disk, claims, reservations: &mut self.reservations, processes, routers, now };
-        self.containers.values_mut().for_each(|container| container.lifecycle.goal.without_manager = self.is_unreachable);
+        self.containers
+            .values_mut()
+            .for_each(|container| container.lifecycle.goal.without_manager = self.is_unreachable);
         while self.containers.values_mut().any(|container| container.step(&mut host)) {}
         self.containers.retain(|_, container| container.lifecycle.next() != Command::Forget);
     }

@@ -1,5 +1,6 @@
 //! What really happens, whatever the managers believe. Managers run on none of these machines.
 
+mod clients;
 mod container;
 mod disk;
 mod machine;
@@ -9,19 +10,18 @@ mod routers;
 mod session;
 mod standby;
 mod steps;
-mod clients;
 
 use std::collections::BTreeMap;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::Service;
 
+use clients::Clients;
 pub(crate) use disk::Content;
-pub(crate) use machine::{MEMORY_BYTES, NodeMachine};
-pub(crate) use process::{Behaviour, End, SlotId, TaskProcess, Workload, reserved_memory};
+pub(crate) use machine::NodeMachine;
+pub(crate) use process::{End, SlotId, TaskProcess, Workload, reserved_memory};
 use routers::Routers;
 pub use steps::ImageFault;
-use clients::Clients;
 
 use crate::managers::Managers;
 
@@ -64,7 +64,9 @@ impl World {
     }
 
     pub(crate) fn kill(&mut self, service: &str, slot: u64, now: UnixTime) {
-        let is_victim = |process: &&mut TaskProcess| process.runs() && process.workload.service == service && process.task().slot == slot;
+        let is_victim = |process: &&mut TaskProcess| {
+            process.runs() && process.workload.service == service && process.task().slot == slot
+        };
         if let Some(process) = self.processes.iter_mut().find(is_victim) {
             process.end = Some((now, End::Killed));
         }

@@ -61,7 +61,8 @@ pub(super) fn advance(machines: &mut BTreeMap<String, NodeMachine>, processes: &
 }
 
 pub(super) fn facts(machine: &NodeMachine) -> Option<MoveFacts> {
-    let reports = machine.transfers.iter().map(|(id, transfer)| MoveReport { id: id.clone(), ..transfer.report.clone() });
+    let reports =
+        machine.transfers.iter().map(|(id, transfer)| MoveReport { id: id.clone(), ..transfer.report.clone() });
     let facts = MoveFacts { reports: reports.collect(), frozen_volumes: machine.disk.frozen.iter().cloned().collect() };
     (facts != MoveFacts::default()).then_some(facts)
 }

@@ -7,10 +7,11 @@ use skep_plan::assignment::network_items;
 use skep_proto::id::NetworkId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{RequestFault, TrafficState, Task};
+use skep_proto::v1::{RequestFault, Task, TrafficState};
 
-use super::{Behaviour, TaskProcess};
+use super::TaskProcess;
 use crate::managers::{INGRESS, Log};
+use crate::script::Behaviour;
 
 /// How long a router needs for its verdict about a task, and about a service.
 const TASK_VERDICT_TIME: Duration = Duration::from_secs(2);
@@ -36,16 +37,19 @@ impl Routers {
             self.has_routes = log.state.tasks().any(|task| task.http_port.is_some());
             let items = if self.has_routes { network_items(&log.state, NetworkId::new(INGRESS)) } else { Vec::new() };
             let targets = items.into_iter().filter_map(|item| match item.kind? {
-                Kind::Endpoint(endpoint) if endpoint.ready && endpoint.http_port.is_some() => {
-                    Some((processes.iter().rposition(|process| process.task().id == endpoint.task_id)?, endpoint.traffic_state()))
-                }
+                Kind::Endpoint(endpoint) if endpoint.ready && endpoint.http_port.is_some() => Some((
+                    processes.iter().rposition(|process| process.task().id == endpoint.task_id)?,
+                    endpoint.traffic_state(),
+                )),
                 _ => None,
             });
             self.targets = targets.collect();
         }
         let is_young = |process: &TaskProcess| now.since(process.started) < Duration::from_secs(20);
         let changes = |process: &TaskProcess| {
-            process.runs() && is_young(process) && (process.workload.is_routed() || process.workload.program == Behaviour::Leaks)
+            process.runs()
+                && is_young(process)
+                && (process.workload.is_routed() || process.workload.program == Behaviour::Leaks)
         };
         if now >= self.next_tick && processes.iter().any(changes) {
             self.next_tick = now + Duration::from_secs(1);
@@ -84,20 +88,25 @@ impl Routers {
 
     pub(super) fn faults(&self, node: &str, processes: &[TaskProcess], now: UnixTime) -> Vec<RequestFault> {
         let mut faults = Vec::new();
-        for &(pid, traffic_state) in self.targets.iter().filter(|_| self.entry.as_ref().is_none_or(|entry| entry == node)) {
+        for &(pid, traffic_state) in
+            self.targets.iter().filter(|_| self.entry.as_ref().is_none_or(|entry| entry == node))
+        {
             let Task { id, service_id, .. } = processes[pid].task();
             let Some(time) = self.failing_for(&processes[pid], now).filter(|_| processes[pid].runs()) else { continue };
             let mut siblings = self.targets_of(service_id, processes);
-            let is_worse =
-                siblings.any(|(process, traffic_state)| traffic_state == TrafficState::Regular && self.failing_for(process, now).is_none());
+            let is_worse = siblings.any(|(process, traffic_state)| {
+                traffic_state == TrafficState::Regular && self.failing_for(process, now).is_none()
+            });
             let was_compared = |old: &TaskProcess| {
                 old.task().service_id == *service_id
                     && old.workload.program.is_healthy()
                     && old.has_ended_after(processes[pid].started + TASK_VERDICT_TIME)
             };
-            let was_worse = traffic_state == TrafficState::Canary && self.outage.is_none() && processes.iter().any(was_compared);
-            let of_task = ((is_worse || was_worse) && time >= TASK_VERDICT_TIME && traffic_state != TrafficState::LastResort)
-                .then(|| id.clone());
+            let was_worse =
+                traffic_state == TrafficState::Canary && self.outage.is_none() && processes.iter().any(was_compared);
+            let of_task =
+                ((is_worse || was_worse) && time >= TASK_VERDICT_TIME && traffic_state != TrafficState::LastResort)
+                    .then(|| id.clone());
             let of_service = (!is_worse && time >= SERVICE_VERDICT_TIME).then(String::new);
             for task_id in of_service.into_iter().chain(of_task) {
                 let unnoticed_seconds = if task_id.is_empty() { SERVICE_VERDICT_TIME.as_secs() as u32 } else { 0 };

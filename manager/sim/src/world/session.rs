@@ -44,7 +44,8 @@ pub(super) fn receive(machine: &mut NodeMachine, managers: &mut Managers, now: U
     if std::mem::replace(&mut session.generation, log.index) == log.index && !session.had_removals {
         return;
     }
-    session.had_removals = machine.containers.values().any(|container| container.lifecycle.goal.desired == Desired::Gone);
+    session.had_removals =
+        machine.containers.values().any(|container| container.lifecycle.goal.desired == Desired::Gone);
     let assignments = assignment::for_node(&log.state, node_id);
     for assignment in assignments.values() {
         match &assignment.kind {
@@ -85,8 +86,9 @@ pub(super) fn report(
     }
     let mut facts = facts(machine, now);
     let leaked = machine.pids().map(|pid| &processes[pid]).filter(|process| process.has_leaked(now));
-    let kills =
-        leaked.map(|process| node_fault::Kind::Limit(LimitFault { task_id: process.task().id.clone(), ..LimitFault::default() }));
+    let kills = leaked.map(|process| {
+        node_fault::Kind::Limit(LimitFault { task_id: process.task().id.clone(), ..LimitFault::default() })
+    });
     let requests = routers.faults(&machine.name, processes, now).into_iter().map(node_fault::Kind::Requests);
     facts.faults.extend(kills.chain(requests).map(|kind| NodeFault { since_ns: 0, kind: Some(kind) }));
     let Some(session) = &mut machine.session else { return };

@@ -109,7 +109,8 @@ pub(super) fn advance(machines: &mut BTreeMap<String, NodeMachine>, now: UnixTim
 
 fn renew(primary: &mut NodeMachine, order: &StandbyOrder, standby: Option<&mut NodeMachine>, now: UnixTime) {
     let volumes = primary.disk.volumes.iter_mut().filter(|(name, _)| order.volumes.contains(name));
-    let leases: Vec<_> = volumes.filter_map(|(_, volume)| volume.lease.as_mut()).filter(|lease| lease.0 == order.epoch).collect();
+    let leases: Vec<_> =
+        volumes.filter_map(|(_, volume)| volume.lease.as_mut()).filter(|lease| lease.0 == order.epoch).collect();
     if leases.len() < order.volumes.len() {
         return;
     }
@@ -162,7 +163,13 @@ pub(super) fn facts(machine: &NodeMachine, now: UnixTime) -> Option<StandbyFacts
     };
     Some(StandbyFacts {
         copies: machine.assignment.standby.as_ref()?.incoming.iter().filter_map(report).collect(),
-        unanswered_epochs: machine.standby.grants.iter().filter(|(_, grant)| grant.1).map(|(epoch, _)| *epoch).collect(),
+        unanswered_epochs: machine
+            .standby
+            .grants
+            .iter()
+            .filter(|(_, grant)| grant.1)
+            .map(|(epoch, _)| *epoch)
+            .collect(),
         unsupported: String::new(),
     })
 }

@@ -1,11 +1,11 @@
 //! Tests of the addresses that users choose: subnets, addresses of published ports, and IPv6 addresses of containers.
 
 use crate::fixtures::{Stepper, annotations, attach, container, spec, task};
+use skep_admission::validate;
 use skep_plan::assignment;
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
-use skep_admission::validate;
 
 /// A service with an ingress port and a host-mode port on the loopback address.
 fn on_loopback() -> ServiceSpec {

@@ -1,9 +1,9 @@
 //! The steps of autoscaling, and the requests for services that scale.
 
+use skep_admission::validate;
+use skep_domain::autoscaling::{self, PeriodMetrics, ServiceLoad};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
-use skep_domain::autoscaling::{PeriodMetrics, ServiceLoad, self};
-use skep_admission::validate;
 
 use crate::fixtures::{SECOND, Stepper, container, scale, spec, task};
 
@@ -146,7 +146,9 @@ fn a_step_has_a_reason_and_a_pause_and_is_no_revision() {
     let ScalingStep { from, to, reason, .. } = &after.scaling_steps[0];
     assert_eq!((*from, *to), (4, 8));
     assert_eq!(reason, "for 20 s, each task had at least 100 % of its CPU limit; the goal is 50 %");
-    let revision = |service: &Service| (service.revision, service.revision_ns, service.spec_version, service.previous_spec.clone());
+    let revision = |service: &Service| {
+        (service.revision, service.revision_ns, service.spec_version, service.previous_spec.clone())
+    };
     assert_eq!(revision(&after), revision(&before));
 
     w.rest(30);

@@ -1,7 +1,7 @@
 //! Nodes that report faults: what is stored, and where tasks go.
 
+use skep_domain::facts::{self, NodeReport};
 use skep_proto::id::NodeId;
-use skep_domain::facts::{NodeReport, self};
 
 use super::*;
 

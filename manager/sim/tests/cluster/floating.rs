@@ -1,12 +1,17 @@
 //! The voters for the floating IP.
 
-use skep_proto::id::NodeFactsId;
 use skep_domain::routing::settings;
+use skep_proto::id::NodeFactsId;
 
 use super::*;
 
 fn voters(w: &Stepper) -> BTreeSet<String> {
-    settings::stored(&w.state).floating.iter().flat_map(|floating| &floating.voters).map(|voter| voter.node_id.clone()).collect()
+    settings::stored(&w.state)
+        .floating
+        .iter()
+        .flat_map(|floating| &floating.voters)
+        .map(|voter| voter.node_id.clone())
+        .collect()
 }
 
 /// The voters after a minute. Checks that they change one by one, and that no lease spans two changes.

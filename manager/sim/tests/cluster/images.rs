@@ -2,7 +2,7 @@
 //! image.
 
 use proptest::prelude::*;
-use skep_plan::assignment::{Delta, NodeAssignments, self};
+use skep_plan::assignment::{self, Delta, NodeAssignments};
 use skep_plan::images::{self, names};
 use skep_proto::id::{ImageNameId, NodeId};
 use skep_proto::v1::assignment::Kind as Assigned;

@@ -1,11 +1,11 @@
 //! Moves of volumes and drains, with simulated nodes that follow their orders.
 
-use skep_plan::moves::{MoveMode, self};
+use skep_domain::volumes::move_error::MoveError;
+use skep_plan::moves::{self, MoveMode};
 use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
-use skep_domain::volumes::move_error::MoveError;
 
 use crate::fixtures::{SECOND, Stepper, attach, constrain, container, scale, spec, task, volume};
 
@@ -143,7 +143,9 @@ fn assert_on(w: &mut Stepper, node: &str, what: &str) {
 fn volumes_that_services_tie_together_move_as_one_and_only_two_nodes_know() {
     let mut w = world();
     let backed_up = VolumeFacts { backup_ns: 9, ..with_files() };
-    change_facts(&mut w, "node0", |facts| _ = facts.volumes.get_or_insert_default().present.insert("data".into(), backed_up));
+    change_facts(&mut w, "node0", |facts| {
+        _ = facts.volumes.get_or_insert_default().present.insert("data".into(), backed_up)
+    });
     start(&mut w, "node1", MoveMode::Copy).unwrap();
     assert_eq!((orders(&w, "node0").outgoing.len(), orders(&w, "node1").incoming[0].volumes.len()), (1, 2));
     assert_eq!(moves::orders(&w.state, NodeId::new("node2")), None);
@@ -153,7 +155,8 @@ fn volumes_that_services_tie_together_move_as_one_and_only_two_nodes_know() {
     run_until(&mut w, MovePhase::Done);
     assert_eq!(orders(&w, "node0").retire, ["data", "log"]);
     assert_on(&mut w, "node1", "moved");
-    let listed = skep_domain::volumes::list(&w.state).into_iter().find(|view| view.name == "data" && view.node_id == "node1");
+    let listed =
+        skep_domain::volumes::list(&w.state).into_iter().find(|view| view.name == "data" && view.node_id == "node1");
     assert_eq!(listed.and_then(|view| view.facts).unwrap().backup_ns, 9, "the last backup is still known");
     assert_eq!(w.plan().actions, []);
 }
@@ -565,7 +568,9 @@ fn a_recovery_takes_the_newest_copy_whose_origin_is_known() {
     assert!(choose(&w, &owner, 1, Some("no answer")).unwrap_err().message.contains("can't be read"));
     add_copy(&mut w, "node0", "data");
     let chosen = choose(&w, &owner, now, None).unwrap();
-    assert!(chosen.displaced.contains("data") && chosen.warnings.iter().any(|warning| warning.contains("data-former-")));
+    assert!(
+        chosen.displaced.contains("data") && chosen.warnings.iter().any(|warning| warning.contains("data-former-"))
+    );
 }
 
 #[test]
@@ -627,8 +632,8 @@ fn a_recovery_adopts_all_its_volumes_or_none() {
 
 #[test]
 fn a_stack_leaves_room_for_other_backups_and_those_that_wait_are_a_condition() {
-    use skep_health::conditions;
     use skep_domain::volumes::swarm_backups;
+    use skep_health::conditions;
 
     let mut w = world();
     let of_node = Volume { node_id: "node0".into(), has_data: true, ..Volume::default() };
@@ -642,7 +647,9 @@ fn a_stack_leaves_room_for_other_backups_and_those_that_wait_are_a_condition() {
         w.must(vec![Action::put(Volume { swarm_backup: result.clone(), ..volume })]);
     }
     let (now, later) = (w.now, UnixTime::from_ns(w.now + 3600 * SECOND));
-    w.change_cluster(|cluster| cluster.backups = Some(SwarmBackups { round: 1, round_ns: now, ..SwarmBackups::default() }));
+    w.change_cluster(|cluster| {
+        cluster.backups = Some(SwarmBackups { round: 1, round_ns: now, ..SwarmBackups::default() })
+    });
     let ids = |parts: &[swarm_backups::BackupPart]| parts.iter().map(|part| part.id().to_owned()).collect::<Vec<_>>();
     let running = swarm_backups::due(&w.state, UnixTime::from_ns(now), &[]);
     assert_eq!(ids(&running), ["a_1", "a_2", "data"]);

@@ -1,7 +1,7 @@
 //! Nodes that join, leave, fail or are drained.
 
-use skep_proto::id::{NetworkId, NodeId, ServiceId};
 use skep_admission::membership;
+use skep_proto::id::{NetworkId, NodeId, ServiceId};
 
 use super::*;
 

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_domain::text::kind_name;
+use skep_health::conditions::{self, Observations};
+use skep_health::notifications::{Notifier, outage};
+use skep_health::outbox::{self, DeliveryFailure};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::ConditionKind as Kind;
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
-use skep_health::notifications::{Notifier, outage};
-use skep_domain::text::kind_name;
-use skep_health::outbox::{DeliveryFailure, self};
-use skep_health::conditions::{Observations, self};
 
 use crate::fixtures::{SECOND, Stepper, container};
 
@@ -61,7 +61,11 @@ impl Watched {
             let observed = Observations { now: UnixTime::from_ns(self.world.now), ..Observations::default() };
             let mut report = conditions::of_swarm(&self.world.state, &observed);
             // The simulated nodes report no facts.
-            report.conditions.iter_mut().filter(|condition| condition.kind() == Kind::NotReported).for_each(|condition| condition.severity = 0);
+            report
+                .conditions
+                .iter_mut()
+                .filter(|condition| condition.kind() == Kind::NotReported)
+                .for_each(|condition| condition.severity = 0);
             self.plan(&report);
             self.deliver();
         }
@@ -94,7 +98,8 @@ fn parse(text: &str) -> Vec<Condition> {
         };
         let subject =
             ConditionSubject { kind: subject.into(), id: name.into(), name: name.into(), stack: String::new() };
-        let kind = (0..100).filter_map(|number| Kind::try_from(number).ok()).find(|known| kind_name(*known) == kind).unwrap();
+        let kind =
+            (0..100).filter_map(|number| Kind::try_from(number).ok()).find(|known| kind_name(*known) == kind).unwrap();
         let severity = match text.chars().last() {
             Some('!') => Severity::Critical,
             Some('.') => Severity::Notice,
@@ -185,7 +190,10 @@ fn many_broken_services_do_not_silence_nodes_or_other_stacks() {
     for (stack, expected) in [("shop", "Began n1 down, Began db failed"), ("", "Began n1 down")] {
         let mut watched = Watched::new(Stepper::new(0), Severity::Warning);
         let mut conditions: Vec<_> = (0..250).flat_map(|number| parse(&format!("web{number} failed!"))).collect();
-        conditions.iter_mut().flat_map(|condition| &mut condition.subject).for_each(|subject| subject.stack = stack.into());
+        conditions
+            .iter_mut()
+            .flat_map(|condition| &mut condition.subject)
+            .for_each(|subject| subject.stack = stack.into());
         watched.show(60, conditions.clone());
         watched.messages.clear();
         watched.show(20, [conditions, parse("n1 down!, db failed!")].concat());

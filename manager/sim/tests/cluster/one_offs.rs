@@ -1,10 +1,10 @@
 //! The one-off tasks of `skep service run`.
 
+use skep_domain::one_off;
 use skep_plan::assignment::network_items;
 use skep_plan::progress;
 use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::v1::*;
-use skep_domain::one_off;
 
 use crate::fixtures::{SECOND, Stepper, attach, container, published, spec, task, volume};
 
@@ -54,7 +54,8 @@ fn a_one_off_task_gets_no_traffic_and_is_no_part_of_an_update() {
     w.start("web", web);
     let own = start(&mut w, "web", "run");
     assert_eq!(own.networks.len(), 1, "it is not on the ingress network");
-    let items: Vec<_> = network_items(&w.state, NetworkId::new("net-id")).into_iter().flat_map(|assignment| assignment.kind).collect();
+    let items: Vec<_> =
+        network_items(&w.state, NetworkId::new("net-id")).into_iter().flat_map(|assignment| assignment.kind).collect();
     assert_eq!(items.iter().filter(|kind| matches!(kind, assignment::Kind::Service(_))).count(), 1);
     let endpoint = items.iter().find_map(|item| match item {
         assignment::Kind::Endpoint(endpoint) if endpoint.task_id == own.id => Some(endpoint),

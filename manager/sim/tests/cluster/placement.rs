@@ -102,7 +102,11 @@ fn spread_preferences_come_before_load() {
     for (limit, is_exceeded) in [(0, false), (3, true), (4, false)] {
         let mut limited = w.service("web").spec().clone();
         task(&mut limited).placement.as_mut().unwrap().max_replicas = limit;
-        assert_eq!(skep_admission::validate::replica_limit_warning(&w.state, &limited).is_some(), is_exceeded, "{limit}");
+        assert_eq!(
+            skep_admission::validate::replica_limit_warning(&w.state, &limited).is_some(),
+            is_exceeded,
+            "{limit}"
+        );
     }
     for replicas in [6, 2] {
         w.update("web", |spec| scale(spec, replicas));

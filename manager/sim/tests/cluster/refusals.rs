@@ -1,9 +1,9 @@
 //! Tests that invalid specifications are refused with the name of the field.
 
 use crate::fixtures::{Stepper, annotations, attach, constrain, container, map, spec, task};
+use skep_admission::validate;
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::*;
-use skep_admission::validate;
 
 const YEARS: i64 = 2 * 366 * 24 * 3600 * 1_000_000_000;
 

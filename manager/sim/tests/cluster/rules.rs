@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 
 use crate::fixtures::{Stepper, annotations, attach, constrain, container, published, spec, task};
 use prost::Message;
-use skep_plan::assignment::{Delta, NodeAssignments};
+use skep_admission::validate;
+use skep_domain::routing::report;
 use skep_plan::assignment;
+use skep_plan::assignment::{Delta, NodeAssignments};
 use skep_proto::id::{NetworkId, NodeId, SecretId, ServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
 use skep_state::State;
-use skep_domain::routing::report;
-use skep_admission::validate;
 
 fn port(published: u32, target: u32, protocol: Protocol, mode: PublishMode) -> PortConfig {
     let (protocol, mode) = (protocol.into(), mode.into());
@@ -295,7 +295,7 @@ fn a_secret_with_other_data_replaces_the_former_one() {
     };
     for (former, next) in [("first", "second"), ("second", "third")] {
         let old = w.state.secret(SecretId::new(former)).unwrap();
-        w.must(skep_plan::versions::replace_secret(&w.state, &old, data(2), next, "").unwrap());
+        w.must(skep_plan::secret_versions::replace_secret(&w.state, &old, data(2), next, "").unwrap());
         assert_eq!((used(&w).as_str(), w.state.find_secret("key").unwrap().id.as_str()), (next, next));
         w.rest(2);
         assert!(w.state.secret(SecretId::new(former)).is_some(), "a rollback would need it");
@@ -312,7 +312,7 @@ fn a_secret_with_other_data_replaces_the_former_one() {
     for next in ["fourth", "fifth"] {
         w.rest(30);
         let (old, before) = (w.state.secret(SecretId::new("third")).unwrap(), w.service("web").spec().clone());
-        w.must(skep_plan::versions::replace_secret(&w.state, &old, data(3), next, "").unwrap());
+        w.must(skep_plan::secret_versions::replace_secret(&w.state, &old, data(3), next, "").unwrap());
         w.settle();
         assert_eq!((used(&w).as_str(), w.state.find_secret("key").unwrap().id.as_str()), (next, next));
         let mut changed = before.clone();

@@ -1,10 +1,10 @@
 //! Networks that grow, and tasks that wait. [`Stepper::plan`] compares each round with that of a planner that remembers
 //! nothing.
 
+use skep_domain::services::counts::count_tasks;
 use skep_plan::assignment::{self, Scope};
 use skep_proto::id::NetworkId;
 use skep_state::subnet::subnets_of;
-use skep_domain::services::counts::count_tasks;
 
 use super::*;
 

@@ -29,8 +29,11 @@ fn a_rolling_update_stops_one_task_at_a_time() {
         w.turn(100, 2);
         assert!(w.ready("web").len() >= 3);
         for slot in 1..=4 {
-            let alive =
-                w.tasks("web").iter().filter(|t| t.slot == slot && !t.is_prepared() && !t.observed().is_terminal()).count();
+            let alive = w
+                .tasks("web")
+                .iter()
+                .filter(|t| t.slot == slot && !t.is_prepared() && !t.observed().is_terminal())
+                .count();
             assert!(alive <= 1, "the next task of slot {slot} waits for the end of the last one");
         }
     }

@@ -131,8 +131,8 @@ impl State {
     /// Whether a task still needs the objects of its specification that have this period.
     pub fn is_in_use_period(&self, task: &Task, period: UsePeriod) -> bool {
         let is_stopped = task.desired_state() > TaskState::Running;
-        let is_last =
-            task.observed() == TaskState::Running && self.service(task.service_id()).is_none_or(|service| service.removing);
+        let is_last = task.observed() == TaskState::Running
+            && self.service(task.service_id()).is_none_or(|service| service.removing);
         !task.observed().is_terminal() && (period == UsePeriod::WhileRunning || !(is_stopped || is_last))
     }
 

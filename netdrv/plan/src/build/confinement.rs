@@ -8,11 +8,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use skep_common::reach::{Destination, Reach, is_node_only};
+use skep_common::reach::{Destination, is_node_only};
 use skep_nftables::{Chain, ChainType, Family, Hook, Set, Type, Value};
 
 use super::{Facts, INGRESS_SUBNET, NODE_PREFIX, NODE_PREFIX_LENGTH, Topology};
-use crate::desired::{Desired, NodePort, Nodes, Protocol, interfaces};
+use crate::desired::{ConfinedSandbox, Desired, NodePort, Nodes, Protocol, interfaces};
 use crate::namespace::NamespaceState;
 use crate::nft::rules::confinement as rules;
 use crate::nft::{key, table_id};
@@ -20,13 +20,6 @@ use crate::nft::{key, table_id};
 const NODE_RANGE: IpNet = IpNet::new_assert(IpAddr::V6(NODE_PREFIX), NODE_PREFIX_LENGTH);
 
 type Ports = BTreeSet<(Protocol, u16)>;
-
-/// A sandbox of a restricted stack.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConfinedSandbox {
-    /// The metadata services and the nodes' own ports that it may call.
-    pub reach: Reach,
-}
 
 /// The content of the sets.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -44,7 +37,11 @@ impl Confinement {
     pub(super) fn of(topology: &Topology, desired: &Desired, facts: &Facts) -> Self {
         let mut containers = BTreeMap::new();
         for (id, sandbox) in &desired.confined {
-            let bridges = desired.attachments.get(id).into_iter().flat_map(|attachments| super::sandbox::bridges(topology, attachments));
+            let bridges = desired
+                .attachments
+                .get(id)
+                .into_iter()
+                .flat_map(|attachments| super::sandbox::bridges(topology, attachments));
             let addresses = bridges.map(|(_, at)| at.address).chain(facts.sandboxes.get(id).copied().flatten());
             containers.extend(addresses.map(|address| (address, sandbox.clone())));
         }
@@ -57,12 +54,7 @@ impl Confinement {
         let of_tasks =
             desired.nodes.own_ports.iter().map(|&(protocol, port)| NodePort { address: None, protocol, port });
         let own = public(desired, mesh_ports(desired).chain(unbound).chain(bound).chain(of_tasks));
-        Self {
-            containers,
-            nodes: Arc::clone(&desired.nodes),
-            mesh: public(desired, mesh_ports(desired)),
-            own,
-        }
+        Self { containers, nodes: Arc::clone(&desired.nodes), mesh: public(desired, mesh_ports(desired)), own }
     }
 
     /// Replaces the sets and chains in the node's tables.
@@ -130,7 +122,8 @@ pub fn may_forward_dns(desired: &Desired, sandbox: &str, server: SocketAddr) -> 
     let mut of_containers = bridges
         .flat_map(|bridge| interfaces(bridge.gateway, bridge.gateway.addr(), bridge.ipv6.as_ref()))
         .chain([desired.gateway.into(), NODE_RANGE]);
-    let is_closed = is_node_only(address) || address.is_multicast() || of_containers.any(|subnet| subnet.contains(&address));
+    let is_closed =
+        is_node_only(address) || address.is_multicast() || of_containers.any(|subnet| subnet.contains(&address));
     let ports = Ports::from([Protocol::Tcp, Protocol::Udp].map(|protocol| (protocol, server.port())));
     !is_closed
         && (!desired.nodes.addresses.contains(&address)

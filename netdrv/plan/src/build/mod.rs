@@ -35,7 +35,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_common::{Ipv6Range, Subnet};
 
 pub(crate) use balancer::VXLAN;
-pub use confinement::{ConfinedSandbox, is_confined_entry, may_forward_dns};
+pub use confinement::{is_confined_entry, may_forward_dns};
 pub use ipvs::Balancing;
 pub use planner::Planner;
 pub use ports::allocated_at;
@@ -182,7 +182,8 @@ impl Config {
     /// Whether this is Skep's link to a single sandbox.
     #[must_use]
     pub fn is_sandbox_link(&self, link: &str) -> bool {
-        self.owns(link) && [self.gateway_link_prefix(), self.bridge_port_prefix()].iter().any(|prefix| link.starts_with(prefix))
+        self.owns(link)
+            && [self.gateway_link_prefix(), self.bridge_port_prefix()].iter().any(|prefix| link.starts_with(prefix))
     }
 
     /// Whether Skep or Docker chose this name for a link to containers. Such a link does not lead to other machines.

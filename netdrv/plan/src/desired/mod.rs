@@ -13,8 +13,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
+use skep_common::reach::Reach;
 
-use crate::ConfinedSandbox;
 pub use network::{
     Bridge, BridgeLink, Direct, Ipv6, IpvlanMode, MacvlanMode, Network, Overlay, Peer, Reached, Routing, Sharing,
     SourceAddress,
@@ -155,4 +155,11 @@ pub struct Underlay {
     pub port: u16,
     /// MTU in bytes; 0 = that of the link which has the address, or behind NAT that of the default route.
     pub mtu: u32,
+}
+
+/// A sandbox of a restricted stack.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfinedSandbox {
+    /// The metadata services and the nodes' own ports that it may call.
+    pub reach: Reach,
 }

@@ -74,7 +74,8 @@ fn edit(table: &ForeignTable, base: &'static str, wanted: Option<Vec<OwnRule>>) 
         return None;
     }
     let is_in_place = old_jumps.len() == 1 && found.rules[..end].last().is_some_and(|(_, rule)| is_own(rule));
-    let is_current = own.is_some_and(|own| own.rules.iter().map(|(_, rule)| rule).eq(wanted.iter().map(|rule| &rule.read)));
+    let is_current =
+        own.is_some_and(|own| own.rules.iter().map(|(_, rule)| rule).eq(wanted.iter().map(|rule| &rule.read)));
     let rules = Some(wanted.into_iter().map(|rule| rule.written).collect());
     (!is_in_place || !is_current).then_some(Edit { base, chain, old_jumps, rules, before })
 }

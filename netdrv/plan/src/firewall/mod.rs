@@ -241,7 +241,8 @@ fn admit_in(iptables: &str) -> String {
 /// packets from a bridge, or none accepts packets to it.
 #[must_use]
 pub fn blocked_by_legacy(rules: &str, links: &Links) -> Option<Obstacle> {
-    let is_default = |rule: &str| ["-A FORWARD -j DROP", "-A FORWARD -j REJECT"].iter().any(|prefix| rule.starts_with(prefix));
+    let is_default =
+        |rule: &str| ["-A FORWARD -j DROP", "-A FORWARD -j REJECT"].iter().any(|prefix| rule.starts_with(prefix));
     if !rules.lines().any(|rule| rule == "-P FORWARD DROP" || is_default(rule)) {
         return None;
     }
@@ -379,7 +380,8 @@ fn closing_chain<'a>(
 ) -> Option<&'a str> {
     let (port, is_translated) = (Some(port), false);
     let packet = Packet { family, incoming: None, outgoing: None, indexes, source, protocol, port, is_translated };
-    let chains = links.iter().map(|link| dropping_chain(table, &Hook::Input, Packet { incoming: Some(link), ..packet }));
+    let chains =
+        links.iter().map(|link| dropping_chain(table, &Hook::Input, Packet { incoming: Some(link), ..packet }));
     chains.collect::<Option<Vec<_>>>()?.first().copied()
 }
 
@@ -400,7 +402,8 @@ pub fn closed_ports(
             }
         }
         let (chain, program) = (chain?, TableOwner::of(table));
-        let ports: Vec<_> = closed.ports.iter().map(|(protocol, port)| format!("{port}/{}", name_of(*protocol))).collect();
+        let ports: Vec<_> =
+            closed.ports.iter().map(|(protocol, port)| format!("{port}/{}", name_of(*protocol))).collect();
         Some(Obstacle {
             message: format!("{} closes {} for other nodes", program.subject(table, chain), ports.join(", ")),
             advice: format!("For the address of each other node, run: {}", closed.open_in(program, table, chain)),

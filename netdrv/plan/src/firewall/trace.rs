@@ -137,7 +137,8 @@ impl<'a> Trace<'a> {
                 registers.store(*to, masked.collect());
             }
             Instruction::Equal { from, value, invert } => {
-                let differs = registers.at(*from).zip(value).any(|(byte, value)| byte.is_some_and(|byte| byte != *value));
+                let differs =
+                    registers.at(*from).zip(value).any(|(byte, value)| byte.is_some_and(|byte| byte != *value));
                 return if differs { Some(*invert) } else { registers.known(*from, value.len()).map(|_| !*invert) };
             }
             Instruction::Between { from, low, high, invert } => {
@@ -146,7 +147,9 @@ impl<'a> Trace<'a> {
             Instruction::Lookup { from, set, invert } => {
                 return Some(self.lookup(registers, *from, set)?.is_some() != *invert);
             }
-            Instruction::Ports(ranges) => return packet.port.map(|port| ranges.iter().any(|range| range.contains(&port))),
+            Instruction::Ports(ranges) => {
+                return packet.port.map(|port| ranges.iter().any(|range| range.contains(&port)));
+            }
             Instruction::State { new, translated } => return Some(*new || (*translated && packet.is_translated)),
             Instruction::Unknown | Instruction::Verdict(_) | Instruction::VerdictMap { .. } => {
                 registers.0 = [None; REGISTERS];

@@ -19,8 +19,8 @@ mod outage;
 mod races;
 mod removed;
 mod report;
-mod schedule;
 mod scenarios;
+mod schedule;
 mod writer;
 
 use std::path::{Path, PathBuf};

@@ -79,7 +79,9 @@ pub(crate) fn adopt_volumes(lab: &Lab, managers: &[(String, PathBuf)]) {
     let answer = managers.iter().find_map(|(manager, _)| Some((manager, status::findings(lab, manager).ok()?)));
     let Some((manager, found)) = answer else { return };
     for (node, name) in services_with_volumes(lab) {
-        if found.iter().any(|finding| finding.kind == "missing" && finding.object == name && finding.message.contains("was removed")) {
+        if found.iter().any(|finding| {
+            finding.kind == "missing" && finding.object == name && finding.message.contains("was removed")
+        }) {
             // Fails until the node has joined. The next call tries again.
             drop(lab.skep_ok(manager, &["volume", "move", "--adopt", &name, &node]));
         }

@@ -66,16 +66,22 @@ pub(crate) fn run(injector: &Injector<'_>) -> Result<()> {
     let last = lab.nodes().pop().context("the lab has no node")?;
     wrong.extend(remaining(injector, Instant::now()));
     let mut backup = FailingBackup::prepare(lab, &last)?;
-    let scenario = Scenario { injector, what: format!("{last} backup fails"), affected: &[], kinds: &["backup-failed"] };
+    let scenario =
+        Scenario { injector, what: format!("{last} backup fails"), affected: &[], kinds: &["backup-failed"] };
     backup.set_failing(true)?;
     wrong.extend(scenario.observe(FailingBackup::VOLUME, || backup.set_failing(false))?);
     backup.remove()?;
-    let scenario = Scenario { injector, what: format!("{last} has no memory left"), affected: &[], kinds: &["memory-low"] };
+    let scenario =
+        Scenario { injector, what: format!("{last} has no memory left"), affected: &[], kinds: &["memory-low"] };
     status::exhaust_memory(lab, &last)?;
     wrong.extend(scenario.observe(&last, || status::restore_memory(lab, &last))?);
     if clock::can_shift() {
-        let scenario =
-            Scenario { injector, what: format!("{last} clock is a day ahead"), affected: &[], kinds: &["clock-differs"] };
+        let scenario = Scenario {
+            injector,
+            what: format!("{last} clock is a day ahead"),
+            affected: &[],
+            kinds: &["clock-differs"],
+        };
         clock::shift(lab, &last, 1)?;
         wrong.extend(scenario.observe(&last, || clock::shift(lab, &last, 0))?);
     }

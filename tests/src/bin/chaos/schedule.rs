@@ -206,8 +206,12 @@ mod tests {
             assert!(lane.len() > 2, "{lane:?}");
             assert!(lane.is_sorted_by(|a, b| a.at + a.lasts < b.at));
             assert!(lane.iter().all(|fault| fault.at + fault.lasts < length));
-            let is_fault_free = |at: Duration| at.as_secs() % FAULT_CYCLE.as_secs() >= (FAULT_CYCLE - FAULT_FREE_TIME).as_secs();
-            assert!(!lane.iter().any(|fault| is_fault_free(fault.at) || is_fault_free(fault.at + fault.lasts)), "{lane:?}");
+            let is_fault_free =
+                |at: Duration| at.as_secs() % FAULT_CYCLE.as_secs() >= (FAULT_CYCLE - FAULT_FREE_TIME).as_secs();
+            assert!(
+                !lane.iter().any(|fault| is_fault_free(fault.at) || is_fault_free(fault.at + fault.lasts)),
+                "{lane:?}"
+            );
         }
     }
 }

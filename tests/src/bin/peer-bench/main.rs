@@ -7,13 +7,13 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program that prints what it measures")]
 
 mod cluster;
+mod dashboard;
 mod distribution;
 mod floor;
 mod git;
 mod growth;
 mod images;
 mod logs;
-mod dashboard;
 mod releases;
 mod report;
 mod router;

@@ -116,8 +116,9 @@ fn idle_percent(lab: &Lab) -> Result<[f64; 2]> {
 fn await_standby(lab: &Lab, name: &str) -> Result<()> {
     retry(COPY_DEADLINE, Duration::from_secs(1), "the standby", || {
         let listed = api(&lab.socket("n1"), "/swarm/volumes")?;
-        let is_ready =
-            |volume: &Value| volume["Name"] == name && volume["Standby"]["Automatic"] == true && volume["Standby"]["Current"] == true;
+        let is_ready = |volume: &Value| {
+            volume["Name"] == name && volume["Standby"]["Automatic"] == true && volume["Standby"]["Current"] == true
+        };
         ensure!(listed.as_array().into_iter().flatten().any(is_ready), "{listed}");
         Ok(())
     })

@@ -100,7 +100,10 @@ fn rates<S: Read + Write>(
         };
         let writes = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..clients).map(|client| scope.spawn(move || write(client))).collect();
-            threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a client panicked"))?).sum::<Result<u32>>()
+            threads
+                .into_iter()
+                .map(|thread| thread.join().map_err(|_| anyhow!("a client panicked"))?)
+                .sum::<Result<u32>>()
         })?;
         Ok(f64::from(writes) / begun.elapsed().as_secs_f64())
     };

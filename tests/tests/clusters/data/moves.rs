@@ -61,10 +61,8 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
     skep(&cluster, "service update --detach --constraint-rm node.hostname==n4 db")?;
 
     // The managers can't stop a container of a user.
-    cluster.skep(
-        "n4",
-        &["run", "--detach", "--name", "reader", "--volume", "notes:/notes", "busybox", "sleep", "1000"],
-    )?;
+    cluster
+        .skep("n4", &["run", "--detach", "--name", "reader", "--volume", "notes:/notes", "busybox", "sleep", "1000"])?;
     cluster.skep("n4", &["exec", "reader", "sh", "-c", "echo moved > /notes/file"])?;
     refused(&cluster, "volume move db n5", "volume notes is in use by container reader")?;
     cluster.skep("n4", &["kill", "reader"])?;
@@ -112,7 +110,11 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
     })?;
     ensure!(drained.contains("volumes db, notes: on node n5") && drained.contains("n4: no tasks left"), "{drained}");
     let retained = lab.data_dir("n4").join("engine/volumes/.kept/db/_data/rows");
-    assert_on(&cluster, "n5", &eventually("the copy that the source keeps", || Ok(std::fs::read_to_string(&retained)?))?)?;
+    assert_on(
+        &cluster,
+        "n5",
+        &eventually("the copy that the source keeps", || Ok(std::fs::read_to_string(&retained)?))?,
+    )?;
     assert_eq!(skep(&cluster, "exec db.1 cat /notes/file")?, "moved\n");
 
     // Neither an old nor a new container of the source gets the outdated copy, or an empty volume.

@@ -127,7 +127,9 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
     if has_btrfs {
         let labels = "volume-label=skep.volume.standby=manual,volume-label=skep.backup.dump=cat /data/rows";
         site.run("n1", &format!("skep service update --mount-add 'source=data,target=/data,{labels}' db"))?;
-        eventually("the conversion", || site.prints("n1", "skep status --all || true", "no other node can be its standby"))?;
+        eventually("the conversion", || {
+            site.prints("n1", "skep status --all || true", "no other node can be its standby")
+        })?;
         eventually("the task", || site.run("n1", "skep exec db true"))?;
     }
     site.run("n1", "skep swarm backups now")?;
@@ -311,7 +313,10 @@ services:
         fs::write(site.file("n4", "data/rows")?, "rows")?;
         ensure!(round.wait()?.success(), "the round has failed");
 
-        ["n1", "n2", "n3", "n4"].into_iter().filter(|node| *node != leader).try_for_each(|node| site.cluster.lab.kill(node))?;
+        ["n1", "n2", "n3", "n4"]
+            .into_iter()
+            .filter(|node| *node != leader)
+            .try_for_each(|node| site.cluster.lab.kill(node))?;
         site.run("n5", &format!("set -a; . ./env; skep swarm restore --yes --advertise-addr {address} s3://bucket/a"))?;
         site.prints("n5", "skep exec db cat /data/rows /origin /run/secrets/backup", "rowsbuilt\nRESTIC")?;
         site.prints("n5", "skep swarm backups enable", "volume data: backed up")?;

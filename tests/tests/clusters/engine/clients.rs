@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use skep_lab::Stage;
-use skep_tests::{Cluster, client, eventually, artifact};
+use skep_tests::{Cluster, artifact, client, eventually};
 
 /// The scripts that need an image with a server.
 const SCRIPTS_WITH_SERVICES: [&str; 2] = ["sdk.py", "dockerode.js"];

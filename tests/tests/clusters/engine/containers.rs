@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Lab, Stage};
-use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, artifact};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, artifact, eventually};
 
 fn docker(lab: &Lab, args: &[&str]) -> Result<String> {
     skep_tests::docker(lab, "n1", None, args)

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::Stage;
-use skep_tests::{Cluster, DEADLINE, eventually, artifact, shell_archive};
+use skep_tests::{Cluster, DEADLINE, artifact, eventually, shell_archive};
 
 /// How long the daemon may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);

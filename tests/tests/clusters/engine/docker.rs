@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Lab, Stage};
-use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, artifact};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, artifact, eventually};
 
 /// A version of the docker client, and the lab that it controls.
 struct Docker<'a> {

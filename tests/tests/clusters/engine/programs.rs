@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use skep_lab::{Lab, Stage};
 use skep_tests::peer::Peer;
-use skep_tests::{Cluster, eventually, artifact};
+use skep_tests::{Cluster, artifact, eventually};
 
 /// A request, and what its answer must contain.
 struct Call {

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Lab, Stage};
-use skep_tests::{Cluster, client, eventually, artifact};
+use skep_tests::{Cluster, artifact, client, eventually};
 use tempfile::TempDir;
 
 /// The user `ann` with the password `secret`, in the format of htpasswd.

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Lab, Stage};
-use skep_tests::{Cluster, client, docker, eventually, artifact};
+use skep_tests::{Cluster, artifact, client, docker, eventually};
 
 /// A node with the demo image, and a directory from which an image can be built.
 fn node(what: &str, stage: Stage) -> Result<(Cluster, tempfile::TempDir)> {

@@ -1,5 +1,5 @@
 //! What a cluster measures, and what it does with the metrics.
 
-mod metrics;
 mod dashboard;
+mod metrics;
 mod reactions;

@@ -56,7 +56,8 @@ impl Webhook {
             }
             let next = self.messages.recv_timeout(DEADLINE);
             let (status, body) = next.with_context(|| format!("no \"{wanted}\" after {:?}", self.received))?;
-            let [event, name] = [&body["Event"], &body["Object"]["Name"]].map(|field| field.as_str().unwrap_or_default());
+            let [event, name] =
+                [&body["Event"], &body["Object"]["Name"]].map(|field| field.as_str().unwrap_or_default());
             self.received.push((format!("{status} {event} {name}").trim_end().to_owned(), body));
         }
     }

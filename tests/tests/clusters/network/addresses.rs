@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Stage, machine};
 use skep_net_kernel::ns::Namespace;
-use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, artifact};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, artifact, eventually};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use skep_lab::Stage;
 use skep_lab::layout::{Layout, OUTSIDE};
 use skep_tests::status::{findings, require_healthy};
-use skep_tests::{Cluster, client, eventually, artifact};
+use skep_tests::{Cluster, artifact, client, eventually};
 
 /// The links of containers: the gateway bridge, that of the default network, and one with a chosen name.
 const NETWORKS: [&str; 3] = ["net", "bridge", "named"];
@@ -267,7 +267,10 @@ mod long {
     fn in_status(scene: &Scene, what: &str) -> Result<()> {
         eventually(what, || {
             let found = findings(&scene.cluster.lab, "n1")?;
-            ensure!(found.iter().any(|finding| finding.kind == "network-error" && finding.message.contains(what)), "{found:?}");
+            ensure!(
+                found.iter().any(|finding| finding.kind == "network-error" && finding.message.contains(what)),
+                "{found:?}"
+            );
             Ok(())
         })
     }

@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 
 use anyhow::{Result, ensure};
 use skep_lab::Stage;
-use skep_tests::{Cluster, DEADLINE, Load, eventually, artifact};
+use skep_tests::{Cluster, DEADLINE, Load, artifact, eventually};
 
 use crate::routes::HttpClient;
 

@@ -13,7 +13,7 @@ use skep_lab::Lab;
 use skep_lab::layout::{Layout, OUTSIDE};
 use skep_net_kernel::ns::Namespace;
 use skep_tests::lookups::{Lookups, lookup, namespaces};
-use skep_tests::{Cluster, DEADLINE, REQUEST_TIMEOUT, eventually, artifact};
+use skep_tests::{Cluster, DEADLINE, REQUEST_TIMEOUT, artifact, eventually};
 
 fn skep(cluster: &Cluster, line: &str) -> Result<String> {
     Ok(cluster.skep("n1", &line.split(' ').collect::<Vec<_>>())?.trim().to_owned())

@@ -33,7 +33,13 @@ struct Pebble<'a> {
 
 impl<'a> Pebble<'a> {
     /// Starts a CA, and makes the swarm use it. It looks for HTTP-01 at `http_port`; its certificates last `seconds`.
-    fn start(http_client: &'a HttpClient<'a>, programs: &Path, port: u16, http_port: u16, seconds: u32) -> Result<Self> {
+    fn start(
+        http_client: &'a HttpClient<'a>,
+        programs: &Path,
+        port: u16,
+        http_port: u16,
+        seconds: u32,
+    ) -> Result<Self> {
         let (lab, management) = (http_client.lab, port + 1000);
         let settings = serde_json::json!({"pebble": {
             "listenAddress": format!(":{port}"), "managementListenAddress": format!(":{management}"),
@@ -86,8 +92,9 @@ fn names_get_certificates_through_a_change_of_leader_and_a_refusing_ca_is_left_a
     let alternative = format!("IP:{}", lab.address(OUTSIDE)?);
     http_client.self_sign("ca", &alternative, "ec -pkeyopt ec_paramgen_curve:P-256")?;
     let ca = Pebble::start(&http_client, &programs, 14000, 80, 90 * 86_400)?;
-    let all_serve =
-        |host: &str| lab.nodes().iter().try_for_each(|node| http_client.expect(node, &format!("https://{host}"), 200, ""));
+    let all_serve = |host: &str| {
+        lab.nodes().iter().try_for_each(|node| http_client.expect(node, &format!("https://{host}"), 200, ""))
+    };
     let create = |name: &str| {
         format!("service create --name {name} --update-monitor 1s --label skep.http={name}.example.com whoami")
     };

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use skep_tests::{Cluster, docker, eventually, artifact, shell_archive};
+use skep_tests::{Cluster, artifact, docker, eventually, shell_archive};
 
 const COMPOSE: &str = r#"
 services:
@@ -87,7 +87,8 @@ fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() ->
     cluster.skep("n1", &["service", "rm", "shop_later"])?;
     let status = cluster.lab.skep("n1", &["status", "shop"])?;
     ensure!(
-        !status.status.success() && String::from_utf8_lossy(&status.stdout).contains("is incomplete: service shop_later"),
+        !status.status.success()
+            && String::from_utf8_lossy(&status.stdout).contains("is incomplete: service shop_later"),
         "{status:?}"
     );
 

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use skep_tests::{Cluster, Load, api, eventually, artifact};
+use skep_tests::{Cluster, Load, api, artifact, eventually};
 
 /// Good and broken images of the service `web` that are deployed by turns.
 const ROUNDS: usize = 10;

@@ -100,7 +100,9 @@ impl<'a> FollowedStack<'a> {
     fn await_condition(&self, kind: &str, text: &str) -> Result<()> {
         eventually(kind, || {
             let report = api(&self.cluster.lab.socket(&self.node), "/conditions")?;
-            let is_it = |condition: &Value| condition["Kind"] == kind && condition["Message"].as_str().is_some_and(|message| message.contains(text));
+            let is_it = |condition: &Value| {
+                condition["Kind"] == kind && condition["Message"].as_str().is_some_and(|message| message.contains(text))
+            };
             ensure!(report["Conditions"].as_array().into_iter().flatten().any(is_it), "{text}: {report}");
             Ok(())
         })
@@ -143,7 +145,9 @@ fn only_changes_are_deployed_and_faults_of_the_repository_remove_nothing() -> Re
     ensure!(shop.skep("stack services --format {{.Name}} shop")?.lines().eq(["shop_seed", "shop_web"]));
     for listed in [shop.skep("stack ls")?, shop.skep("stack history shop")?] {
         ensure!(
-            listed.contains("shop.git#main") && listed.contains(&format!("commit {commit:.7} was deployed")) && listed.contains("ago"),
+            listed.contains("shop.git#main")
+                && listed.contains(&format!("commit {commit:.7} was deployed"))
+                && listed.contains("ago"),
             "{listed}"
         );
     }
@@ -239,7 +243,8 @@ fn a_small_commit_with_many_files_keeps_no_inodes_of_a_manager() -> Result<()> {
     let cluster = Cluster::with_disks("gitfiles", 1, 1, 1 << 30)?;
     let shop = FollowedStack::create(&cluster)?;
     let free_inodes = || -> Result<u64> {
-        let output = cluster.lab.exec("n1", "stat")?.args(["-f", "-c", "%d"]).arg(cluster.lab.data_dir("n1")).output()?;
+        let output =
+            cluster.lab.exec("n1", "stat")?.args(["-f", "-c", "%d"]).arg(cluster.lab.data_dir("n1")).output()?;
         Ok(String::from_utf8(output.stdout)?.trim().parse()?)
     };
     let before = free_inodes()?;

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use skep_tests::{Cluster, api, docker, artifact};
+use skep_tests::{Cluster, api, artifact, docker};
 
 #[test]
 fn a_task_that_was_never_healthy_never_runs_and_its_deployment_fails() -> Result<()> {

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, artifact};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, artifact, eventually};
 
 /// A running `skep` command whose output is written to a file.
 struct RunningCommand {

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use skep_tests::{Cluster, DEADLINE, client, docker, eventually, artifact, request};
+use skep_tests::{Cluster, DEADLINE, artifact, client, docker, eventually, request};
 
 /// Commands of `docker` about a container of n3, and a part of their output.
 const COMMANDS: [(&str, &str); 14] = [

@@ -4,7 +4,7 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use skep_tests::{Cluster, api, docker, eventually, artifact};
+use skep_tests::{Cluster, api, artifact, docker, eventually};
 use tempfile::TempDir;
 
 /// A cluster, and the directory with the files of the stack `shop`.

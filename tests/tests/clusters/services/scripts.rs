@@ -137,8 +137,10 @@ impl Interpreter {
 fn service_line(service: &Value, containers: &[(String, Value)]) -> String {
     let name = text(&service["Spec"]["Name"]);
     let labels = containers.iter().map(|(_, container)| &container["Labels"]);
-    let mut images: Vec<&str> =
-        labels.filter(|labels| text(&labels["com.docker.swarm.service.name"]) == name).map(|labels| text(&labels["image"])).collect();
+    let mut images: Vec<&str> = labels
+        .filter(|labels| text(&labels["com.docker.swarm.service.name"]) == name)
+        .map(|labels| text(&labels["image"]))
+        .collect();
     images.sort_unstable();
     let update = service["UpdateStatus"]["State"].as_str().map(|state| format!(", update {}", state.replace('_', "")));
     format!("{} serves [{}]{}", name.trim_start_matches("app_"), images.join(" "), update.unwrap_or_default())

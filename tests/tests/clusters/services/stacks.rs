@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
 use serde_json::Value;
 use skep_lab::Lab;
-use skep_tests::{Cluster, api, eventually, artifact, shell_archive};
+use skep_tests::{Cluster, api, artifact, eventually, shell_archive};
 
 /// Stacks that are deployed at the same time. Most of the time they only wait.
 const PARALLEL: usize = 20;

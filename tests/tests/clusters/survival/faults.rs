@@ -14,8 +14,9 @@ fn nodes_report_their_faults_and_get_no_tasks_that_they_can_not_start() -> Resul
     let named = |expected: &[(&str, &str)]| {
         eventually("the faults in the status", || {
             let found = findings(lab, "n1")?;
-            let is_named =
-                |(kind, object): &(&str, &str)| found.iter().any(|finding| finding.kind == *kind && finding.is_about(object));
+            let is_named = |(kind, object): &(&str, &str)| {
+                found.iter().any(|finding| finding.kind == *kind && finding.is_about(object))
+            };
             ensure!(expected.iter().all(is_named), "{found:?}");
             Ok(())
         })

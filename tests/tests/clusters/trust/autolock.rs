@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::layout::OUTSIDE;
-use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, artifact};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, artifact, eventually};
 
 /// Unlocks a node with a key.
 fn unlock(cluster: &Cluster, node: &str, key: &str) -> Result<()> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use skep_tests::{Cluster, eventually, artifact};
+use skep_tests::{Cluster, artifact, eventually};
 
 /// Runs a shell script in a directory, in which each process has 100 MB of memory. Returns its errors if it fails.
 fn with_little_memory(directory: &Path, host: &Path, script: &str) -> Result<()> {

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use skep_lab::layout::OUTSIDE;
-use skep_tests::{Cluster, client, eventually, artifact};
+use skep_tests::{Cluster, artifact, client, eventually};
 
 /// A Perl program that leaves a process on the port of managers.
 const LISTEN: &str =

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::Stage;
 use skep_tests::peer::Peer;
-use skep_tests::{Cluster, eventually, artifact, shell_archive};
+use skep_tests::{Cluster, artifact, eventually, shell_archive};
 
 /// Runs `docker` with an engine.
 fn docker(socket: &Path, line: &str) -> Result<String> {

@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use skep_lab::{Lab, Plan, Stage};
 use skep_tests::notes::Notes;
-use skep_tests::{Cluster, eventually, artifact};
+use skep_tests::{Cluster, artifact, eventually};
 
 /// In the names of workers' samples.
 const WORKER: &str = "-worker";

@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Result, bail, ensure};
 use skep_lab::{Lab, Plan, Stage};
 use skep_tests::lookups::Lookups;
-use skep_tests::{Cluster, Load, eventually, artifact};
+use skep_tests::{Cluster, Load, artifact, eventually};
 
 use crate::routes::{self, HttpClient};
 
@@ -46,7 +46,7 @@ impl Binaries {
     }
 }
 
-/// A cluster of managers, each with a binary file of its own.
+/// A cluster of managers, each with a binary of its own.
 fn cluster(binaries: &Binaries) -> Result<Cluster> {
     let mut cluster = Cluster::staged("upgrade", NODES, NODES, Stage::Machines)?;
     for node in cluster.lab.nodes() {

@@ -17,9 +17,9 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::{Backups, Inner, PASSWORD, Secrets, failed, location};
-use crate::{images, output};
 use crate::plan::parse_env;
 use crate::repository::{Context, Location, Repository};
+use crate::{images, output};
 
 /// The file of a snapshot that has the state. It is encrypted once more, because it passes the manager's disk.
 const STATE: &str = "state";

@@ -63,7 +63,9 @@ impl Repository {
         file.tags.add(TAG.to_owned());
         self.machine.id.iter().for_each(|id| file.tags.add(format!("{}{id}", super::snapshot::MACHINE_TAG)));
         self.volume_created.iter().for_each(|at| file.tags.add(format!("{}{at}", super::snapshot::CREATED_TAG)));
-        self.data_version.iter().for_each(|data_version| file.tags.add(super::snapshot::data_version_tag(*data_version)));
+        self.data_version
+            .iter()
+            .for_each(|data_version| file.tags.add(super::snapshot::data_version_tag(*data_version)));
         let mut options = BackupOptions::default();
         // The library would choose the parent by its time.
         options.parent_opts.force = read_all || parent.is_none();

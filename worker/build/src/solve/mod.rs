@@ -23,7 +23,7 @@ use crate::image::{CachedStep, Image};
 use crate::plan::{Origin, Plan};
 use crate::progress::{Event, Progress};
 use crate::step_error::StepError;
-use crate::{Error, BuildBackend, NamedContext, Options, fixed_time, variables};
+use crate::{BuildBackend, Error, NamedContext, Options, fixed_time, variables};
 use cache::Predecessor;
 use skep_tree::Root;
 

@@ -10,7 +10,7 @@ use skep_proto::NamespaceMode;
 use skep_proto::v1::{FineLimits, LocalContainer, LocalNetworkMode, MountType};
 use tokio::task::spawn_blocking;
 
-use crate::container::{Containers, files, cpus, spec};
+use crate::container::{Containers, cpus, files, spec};
 use crate::error::{Error, Result};
 use crate::network::dns::NodeDns;
 

@@ -340,8 +340,16 @@ impl ProgramStreams {
         }
         Ok(Self {
             stdin: exec.stdin.take().map(|stdin| pipe::Sender::from_owned_fd(stdin.into_owned_fd()?)).transpose()?,
-            stdout: exec.stdout.take().map(|stdout| pipe::Receiver::from_owned_fd(stdout.into_owned_fd()?)).transpose()?,
-            stderr: exec.stderr.take().map(|stdout| pipe::Receiver::from_owned_fd(stdout.into_owned_fd()?)).transpose()?,
+            stdout: exec
+                .stdout
+                .take()
+                .map(|stdout| pipe::Receiver::from_owned_fd(stdout.into_owned_fd()?))
+                .transpose()?,
+            stderr: exec
+                .stderr
+                .take()
+                .map(|stdout| pipe::Receiver::from_owned_fd(stdout.into_owned_fd()?))
+                .transpose()?,
         })
     }
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod build;
 mod check;
+pub(crate) mod cpus;
 pub(crate) mod exec;
 pub(crate) mod files;
 pub(crate) mod health;
@@ -13,7 +14,6 @@ mod log_driver;
 pub(crate) mod logs;
 pub(crate) mod networking;
 pub(crate) mod processes;
-pub(crate) mod cpus;
 mod recover;
 pub(crate) mod runtime_spec;
 pub mod spec;
@@ -23,6 +23,7 @@ pub(crate) mod streams;
 pub(crate) mod supervisor;
 pub(crate) mod update;
 mod volume_users;
+pub(crate) mod tasks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,11 +45,11 @@ use crate::events::{Action, Event, Observer};
 use crate::network::dns::NodeDns;
 use crate::network::networks::Networks;
 use crate::records::Records;
-use crate::tasks::TaskChanges;
 use crate::volumes::Volumes;
 use crate::{names, new_id, volumes};
 use state::{ContainerEntry, ContainerInfo, RunState};
 use streams::Attachment;
+use crate::container::tasks::TaskChanges;
 
 /// Maximum number of users' containers on a node. Each container needs a supervisor, and lists have no pages.
 const MAX_CONTAINERS: usize = 10_000;

@@ -177,7 +177,12 @@ fn owners_at(ports: impl IntoIterator<Item = NodePort>) -> Vec<((Protocol, u16),
 /// The process that owns a socket, for a message: `nginx (pid 12)`, or "another process" when that can't be seen.
 fn holder(socket: u64) -> String {
     let has_it = |process: &Process| {
-        process.fd().into_iter().flatten().flatten().any(|fd| matches!(fd.target, FDTarget::Socket(inode) if inode == socket))
+        process
+            .fd()
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|fd| matches!(fd.target, FDTarget::Socket(inode) if inode == socket))
     };
     let found = procfs::process::all_processes().into_iter().flatten().flatten().find(has_it);
     match found.and_then(|process| process.stat().ok()) {

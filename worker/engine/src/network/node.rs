@@ -450,7 +450,9 @@ impl NodeNetwork {
                 desired.swarm.is_some() && desired.gateway.contains(&address)
                     || bridges.any(|bridge| bridge.gateway.contains(&address))
             }
-            IpAddr::V6(address) => bridges.flat_map(|bridge| &bridge.ipv6).any(|ipv6| ipv6.range.prefix().contains(&address)),
+            IpAddr::V6(address) => {
+                bridges.flat_map(|bridge| &bridge.ipv6).any(|ipv6| ipv6.range.prefix().contains(&address))
+            }
         }
     }
 

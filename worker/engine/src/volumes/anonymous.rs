@@ -20,7 +20,8 @@ impl Volumes {
         let this = self.clone();
         let closed = move || {
             let open = this.open_names();
-            let all = this.list().into_iter().filter(|other| service_of(other).is_some() && !open.contains(&other.name));
+            let all =
+                this.list().into_iter().filter(|other| service_of(other).is_some() && !open.contains(&other.name));
             all.map(|volume| (this.users(&volume.name).is_empty(), volume)).collect::<Vec<_>>()
         };
         for (is_unused, volume) in spawn_blocking(closed).await.unwrap_or_default() {
@@ -39,7 +40,8 @@ impl Volumes {
         }
         let Some(left_ns) = self.left_since(volume).await else { return false };
         let all = self.list();
-        let older = all.iter().filter(|other| (1..left_ns).contains(&other.left_ns) && service_of(other) == service_of(volume));
+        let older =
+            all.iter().filter(|other| (1..left_ns).contains(&other.left_ns) && service_of(other) == service_of(volume));
         keeps_anonymous(duration((unix_ns(SystemTime::now()) - left_ns).max(0)), older.count())
     }
 

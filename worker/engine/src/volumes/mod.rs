@@ -2,12 +2,12 @@
 
 mod anonymous;
 mod content;
+mod data_versions;
 mod leases;
 mod moves;
 mod places;
 mod pool;
 mod snapshots;
-mod data_versions;
 mod subvolumes;
 mod swarm;
 mod usage;
@@ -23,7 +23,7 @@ use sha2::{Digest as _, Sha256};
 use skep_common::labels::BackupPlan;
 use skep_lifecycle::volume::first_data_version;
 use skep_proto::time::unix_ns;
-use skep_proto::v1::{self, Driver, LocalVolume, MountType, VolumeOptions, DataVersion};
+use skep_proto::v1::{self, DataVersion, Driver, LocalVolume, MountType, VolumeOptions};
 use skep_runtime::{VolumeSource, mount_volume, unmount_volume};
 use tokio::task::spawn_blocking;
 
@@ -108,7 +108,8 @@ impl Volumes {
         std::fs::create_dir_all(&dir)
             .map_err(|error| Error::failed("the directory of volumes can't be created", &error))?;
         let (records, stored) = Records::<LocalVolume>::open(data_dir.join("volume-records"), |volume| &volume.name)?;
-        let leases = leases::Leases::open(run_dir, stored.found.iter().map(|volume| (&volume.name, volume.lease_epoch)));
+        let leases =
+            leases::Leases::open(run_dir, stored.found.iter().map(|volume| (&volume.name, volume.lease_epoch)));
         let leases = leases.map_err(|error| Error::failed("the leases of volumes can't be read", &error))?;
         let pool = pool::SubvolumePool::open(&dir);
         let volumes = stored.found.into_iter().map(|volume| (volume.name.clone(), Arc::new(volume))).collect();

@@ -130,7 +130,8 @@ impl StandbyStore {
 
     /// The number of the standby's complete copy, and a time before which that has all writes.
     pub fn complete_copy(&self) -> Option<(u64, SystemTime)> {
-        let number = self.numbers().ok()?.into_iter().filter(|(role, _)| role == COMPLETE).map(|snapshot| snapshot.1).max()?;
+        let number =
+            self.numbers().ok()?.into_iter().filter(|(role, _)| role == COMPLETE).map(|snapshot| snapshot.1).max()?;
         Some((number, fs::metadata(self.mark(CONTENT_TIME)).and_then(|mark| mark.modified()).ok()?))
     }
 

@@ -142,7 +142,8 @@ fn paths_without_a_volume_get_one() {
 async fn a_task_starts_on_older_data_only_after_a_restore() {
     let dir = tempfile::tempdir().unwrap();
     let volumes = open(dir.path()).unwrap();
-    let data_version = volumes.insert(volume("data")).unwrap().0.data_version.map(|own| DataVersion { generation: 5, ..own });
+    let data_version =
+        volumes.insert(volume("data")).unwrap().0.data_version.map(|own| DataVersion { generation: 5, ..own });
     let claim = v1::VolumeClaim { has_data: true, data_version, ..v1::VolumeClaim::default() };
     volumes.set_claims(Some([("data".to_owned(), claim)].into()));
     volumes.confirm_claims(true);

@@ -24,13 +24,13 @@ use crate::reference::Reference;
 use crate::store::blob::{self, Staged};
 use crate::store::staging::{Staging, sync_parent};
 use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, References, Store, damaged, write_json};
-use crate::transfer::proof::Proven;
 use crate::unpack::{Budgets, unpack};
 
 mod bundle;
 mod contents;
 
 use bundle::Bundle;
+use crate::proof::Proven;
 
 /// How often a load is repeated because existing layers were removed in the meantime.
 const ATTEMPTS: usize = 5;

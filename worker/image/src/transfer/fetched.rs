@@ -13,7 +13,7 @@ use crate::manifest::{Descriptor, Index, Manifest};
 use crate::reference::Reference;
 use crate::store::blob;
 use crate::store::{Loaded, Store};
-use crate::transfer::proof::{LayerDigests, Proven};
+use crate::proof::{LayerDigests, Proven};
 
 /// The documents of an image, with its new names.
 #[derive(Clone, Debug)]

@@ -3,4 +3,3 @@
 pub(crate) mod download;
 pub(crate) mod fetched;
 pub(crate) mod portable;
-pub(crate) mod proof;

@@ -16,7 +16,7 @@ use crate::store::blob::{self, Staged};
 use crate::store::staging::{Staging, sync_parent};
 use crate::store::{Compressed, Image, Record, Store, write_json};
 use crate::transfer::fetched::Fetched;
-use crate::transfer::proof::Proven;
+use crate::proof::Proven;
 
 /// The manifest and the blobs to send.
 #[derive(Clone, Debug)]
@@ -114,7 +114,8 @@ impl Store {
     pub fn damaged_images(&self) -> Result<Vec<Image>> {
         let mut ids = self.ids()?;
         ids.retain(|id| {
-            self.record(id).is_ok_and(|record| record.layers.iter().any(|layer| !self.blobs.contains(&layer.blob.digest)))
+            self.record(id)
+                .is_ok_and(|record| record.layers.iter().any(|layer| !self.blobs.contains(&layer.blob.digest)))
         });
         ids.sort_by(|a, b| a.as_str().cmp(b.as_str()));
         // An image that was removed meanwhile is not found.

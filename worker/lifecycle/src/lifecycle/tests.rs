@@ -65,7 +65,10 @@ fn a_prepared_task_gets_only_its_image() {
     let mut successor = task(Desired::Ready, Facts::default());
     assert_eq!(settle(&mut successor, None), [Command::EnsureImage]);
     assert_eq!(successor.task_state(), TaskState::Ready);
-    assert_eq!(next(Desired::Running, &successor.facts), Next { state: TaskState::Ready, command: Command::EnsureImage });
+    assert_eq!(
+        next(Desired::Running, &successor.facts),
+        Next { state: TaskState::Ready, command: Command::EnsureImage }
+    );
     assert_eq!(next(Desired::Stopped, &successor.facts), Next { state: TaskState::Shutdown, command: Command::Rest });
 }
 

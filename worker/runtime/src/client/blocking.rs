@@ -20,13 +20,13 @@ use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 
 use super::zygote::{Zygote, readable};
 use super::{Config, Error, KILL_TIMEOUT, LimitHit, REMOVED_PREFIX, Result, START_TIMEOUT, io_error};
-use crate::cgroup::Cgroups;
+use crate::cgroup::{self, Cgroups};
 use crate::security::{apparmor, caps, seccomp, selinux};
 use crate::shim::protocol::{CreateRequest, ShimResponse};
 use crate::shim::security::SecurityContext;
 use crate::spec::{self, ContainerSpec, Namespace, Seccomp, valid_id};
 use crate::state::{Dirs, EXIT, Exit, ProcessId, Record, read, write_atomic};
-use crate::workloads::{self, Workloads};
+use crate::workloads::Workloads;
 
 /// An empty cgroup without a container is removed when it is older than this: a shim may still need a younger one.
 pub(super) const ORPHAN_AGE: Duration = Duration::from_secs(60);
@@ -122,7 +122,7 @@ impl Inner {
     /// after the client gave the shim up.
     pub(super) fn remove_orphaned_cgroups(&self, age: Duration) {
         for path in self.workloads.containers() {
-            let id = workloads::name(&path);
+            let id = cgroup::name(&path);
             let dirs = self.dirs(id);
             if valid_id(id) && !dirs.run.exists() && !dirs.state.exists() && self.cgroups.is_older(&path, age) {
                 self.cgroups.remove_if_empty(&path);
@@ -221,7 +221,11 @@ impl Inner {
                     Entry::Occupied(known) => known.get().clone(),
                     Entry::Vacant(entry) => entry.insert(seccomp::compile(&caps)?).clone(),
                 };
-                Some(if spec.resources.restricted_stack.is_some() { seccomp::without_hidden_families(&known) } else { known })
+                Some(if spec.resources.restricted_stack.is_some() {
+                    seccomp::without_hidden_families(&known)
+                } else {
+                    known
+                })
             }
         };
         let no_new_privileges = spec.security.no_new_privileges;

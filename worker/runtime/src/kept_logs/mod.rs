@@ -48,8 +48,9 @@ impl LogRetention {
     /// The bytes for all logs, which now have `bytes` in `files`. On a disk that fills up, they leave as many bytes and
     /// inodes free as they take, besides the node's reserve. So they are gone when only the reserve is left.
     fn limit(self, disk: &DiskUsage, bytes: u64, files: u64) -> u64 {
-        let half_of_spare =
-            |supply: Supply, reserve: Threshold, own: u64| supply.free.saturating_add(own).saturating_sub(reserve.of(supply)) / 2;
+        let half_of_spare = |supply: Supply, reserve: Threshold, own: u64| {
+            supply.free.saturating_add(own).saturating_sub(reserve.of(supply)) / 2
+        };
         let share = disk.bytes.total / 100 * u64::from(self.percent);
         let limit = share.min(half_of_spare(disk.bytes, Threshold::RESERVE_BYTES, bytes));
         let most_files = half_of_spare(disk.inodes, Threshold::RESERVE_INODES, files);

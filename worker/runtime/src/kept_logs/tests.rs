@@ -18,8 +18,7 @@ fn at(seconds: u64) -> SystemTime {
 fn old_files_go_first_and_then_those_of_the_largest_service() {
     let removed = |oldest: u64, limit: u64| {
         let file = |(time, bytes)| KeptFile { modified: at(time), path: format!("{time}").into(), bytes };
-        let services =
-            [("web", vec![(1, 60), (5, 60)]), ("db", vec![(6, 50), (8, 50)]), ("mail", vec![(7, 90)])];
+        let services = [("web", vec![(1, 60), (5, 60)]), ("db", vec![(6, 50), (8, 50)]), ("mail", vec![(7, 90)])];
         let mut services = services.map(|(name, files)| (name.into(), files.into_iter().map(file).collect())).into();
         let found = expired(&mut services, at(oldest), limit);
         found.iter().map(|(_, file, why)| format!("{} {why:?}", file.path.display())).collect::<Vec<_>>().join(", ")
@@ -57,12 +56,7 @@ impl Node {
     fn with_lines(count: i64) -> Self {
         let top = tempfile::tempdir().unwrap();
         let kept = KeptLogs(top.path().join("kept"));
-        let options = LogOptions {
-            max_size: 4096,
-            max_files: 2,
-            keep: kept.of_task("s", "t"),
-            ..Default::default()
-        };
+        let options = LogOptions { max_size: 4096, max_files: 2, keep: kept.of_task("s", "t"), ..Default::default() };
         let mut writer = LogWriter::new(top.path().join("log"), options).unwrap();
         for second in 0..count {
             let time = Timestamp::from_second(second).unwrap();

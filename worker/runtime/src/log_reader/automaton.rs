@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn it_selects_the_same_lines_as_the_library() {
-        let patterns = ["", "^$", "a", "^a+$", r"\bÄrger\b", r"(?i)äRGER \d{3}$", "(x|ab)*c", r"\B", r"[^a]\s", "a{2,3}b"];
+        let patterns =
+            ["", "^$", "a", "^a+$", r"\bÄrger\b", r"(?i)äRGER \d{3}$", "(x|ab)*c", r"\B", r"[^a]\s", "a{2,3}b"];
         let lines = ["", "a", "aab", "aaa", "ababc", "viel Ärger 500", "VerÄrgert", "ä", "ä b", "x"];
         for pattern in patterns {
             let (automaton, regex) = (NFA::new(pattern).unwrap(), Regex::new(pattern).unwrap());

@@ -9,55 +9,19 @@
 
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, IntoRawFd as _, OwnedFd};
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, mem, ptr};
 
 use rustix::process::{Signal, WaitId, WaitIdOptions, getpid, getppid, set_parent_process_death_signal, waitid};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use rustix::time::{ClockId, clock_gettime};
-use serde::{Deserialize, Serialize};
 
 use super::fork::clone;
+use crate::spec::Fence;
 
 /// How often the timer reads the deadlines.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Limits the life of a container. Moments are those of [`Fence::now`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fence {
-    /// Files in memory with deadlines. The earliest counts, and a missing file has none.
-    pub files: Vec<PathBuf>,
-    /// The timer is never set further ahead. So a new deadline that is this far away holds even if nothing reads it.
-    pub horizon: Duration,
-}
-
 impl Fence {
-    /// The time since the boot, including the time in which the machine was suspended.
-    pub fn now() -> Duration {
-        Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
-    }
-
-    /// Sets the deadline in a file.
-    ///
-    /// # Errors
-    /// It can't be written.
-    pub fn write(file: &Path, deadline: Duration) -> io::Result<()> {
-        skep_common::file::replace(file, &u64::try_from(deadline.as_nanos()).unwrap_or(u64::MAX).to_le_bytes())
-    }
-
-    /// The deadline in a file. `None`: the file is missing.
-    ///
-    /// # Errors
-    /// It can't be read.
-    pub fn read(file: &Path) -> io::Result<Option<Duration>> {
-        let mut bytes = [0; 8];
-        match fs::File::open(file).and_then(|mut file| file.read_exact(&mut bytes)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            read => read.map(|()| Some(Duration::from_nanos(u64::from_le_bytes(bytes)))),
-        }
-    }
-
     fn set(&self, timer: libc::timer_t) -> io::Result<()> {
         let mut deadline = Self::now() + self.horizon;
         for file in &self.files {
@@ -137,7 +101,8 @@ impl FenceProcesses {
     /// The calling process has one thread.
     pub(super) unsafe fn clone_within(&self, flags: u64) -> io::Result<Option<(i32, OwnedFd)>> {
         let own = fs::File::open("/proc/self/ns/pid")?;
-        let enter = |namespace: &fs::File| move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::ProcessID));
+        let enter =
+            |namespace: &fs::File| move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::ProcessID));
         enter(&self.namespace)?;
         // SAFETY: the caller has one thread. The helper shares its descriptors, and closes none.
         let Some((_, helper)) = unsafe { clone(libc::CLONE_FILES.unsigned_abs().into()) }? else {

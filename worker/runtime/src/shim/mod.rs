@@ -9,7 +9,7 @@ mod create;
 mod devices;
 mod entrypoint;
 pub(crate) mod exec;
-pub(crate) mod fence;
+mod fence;
 mod files;
 mod fork;
 mod forward;

@@ -1,5 +1,6 @@
 //! The specification of a container. It is validated before a container is created.
 
+mod fence;
 mod validate;
 
 use std::path::{Path, PathBuf};
@@ -8,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::output::LogOptions;
 use crate::security::selinux::Relabel;
+pub use fence::Fence;
 pub use validate::{Error, valid_id};
 
 /// The most layers that one overlay mount takes; its options have to fit one page.
@@ -178,7 +180,7 @@ pub struct Security {
     /// Which system calls are allowed.
     pub seccomp: Seccomp,
     /// Kills the container at a deadline. It needs a PID namespace of its own.
-    pub fence: Option<crate::Fence>,
+    pub fence: Option<Fence>,
     /// AppArmor profile. Empty: the default profile; `unconfined`: no profile.
     pub apparmor: String,
     /// Parts of the SELinux label that replace those of the policy, for example `type:spc_t`. `disable`: no label.

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::cgroup::{Cgroups, Error, WORKLOADS};
+use crate::cgroup::{Cgroups, Error, WORKLOADS, name};
 use crate::limits::{self, Setting};
 use crate::spec::{ContainerSpec, Resources};
 pub use cgroup_limit::Resource;
@@ -333,7 +333,8 @@ impl Workloads {
         let usage: Vec<u64> = members.iter().map(|path| self.cgroups.used(resource, path)).collect();
         // A member may have grown since the pool was read.
         pool.used = pool.used.max(usage.iter().sum());
-        let below = |path: &Path| claims.iter().filter(|claim| claim.path.starts_with(path)).cloned().collect::<Vec<_>>();
+        let below =
+            |path: &Path| claims.iter().filter(|claim| claim.path.starts_with(path)).cloned().collect::<Vec<_>>();
         let reserved = |claims: &[Claim]| claims.iter().map(|claim| claim.reserved).sum::<u64>();
         let unused = |claims: &[Claim]| claims.iter().map(|claim| claim.unused).sum::<u64>();
         for (path, used) in members.iter().zip(usage) {
@@ -377,11 +378,6 @@ impl Workloads {
             Err(error) => tracing::warn!(%error, "a limit that containers share can't be set"),
         }
     }
-}
-
-/// The last part of a cgroup's path.
-pub(crate) fn name(path: &Path) -> &str {
-    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
 /// The name of a cgroup. `text` may come from a label.

@@ -62,7 +62,10 @@ fn only_running_tasks_and_allowed_secrets_are_stored() {
         let change =
             to_store(&current, keeps_secrets, |id| (id.as_str() == "failed").then(|| status(TaskState::Failed)));
         let stored = Assignments::default().take(change).unwrap();
-        assert_eq!(stored.tasks().map(|assigned| assigned.task.as_ref().unwrap().id.as_str()).collect::<Vec<_>>(), ["running"]);
+        assert_eq!(
+            stored.tasks().map(|assigned| assigned.task.as_ref().unwrap().id.as_str()).collect::<Vec<_>>(),
+            ["running"]
+        );
         assert_eq!(stored.kinds().any(|kind| matches!(kind, Kind::Secret(_))), keeps_secrets);
     }
 }

@@ -100,7 +100,9 @@ impl Disks {
     /// Whether all disks answer in time and take writes.
     pub(super) fn is_healthy(&self) -> bool {
         let mut disks = self.volumes.values().map(|volume| &volume.disk).chain([&self.data]);
-        disks.all(|disk| disk.pending.is_none() && disk.fault.as_ref().is_none_or(|fault| fault.state() == DiskState::Low))
+        disks.all(|disk| {
+            disk.pending.is_none() && disk.fault.as_ref().is_none_or(|fault| fault.state() == DiskState::Low)
+        })
     }
 
     /// Watches the volumes that containers have now.

@@ -73,7 +73,9 @@ impl NetworkFlags {
         body.exposed_ports = Some(exposed);
         body.hostname = Some(self.hostname);
         body.domainname = Some(self.domainname);
-        if !self.network_alias.is_empty() || [&self.ip, &self.ip6, &self.mac_address].iter().any(|address| !address.is_empty()) {
+        if !self.network_alias.is_empty()
+            || [&self.ip, &self.ip6, &self.mac_address].iter().any(|address| !address.is_empty())
+        {
             let addresses =
                 EndpointIpamConfig { ipv4_address: Some(self.ip), ipv6_address: Some(self.ip6), link_local_ips: None };
             let endpoint = EndpointSettings {

@@ -81,11 +81,16 @@ fn of_history(history: History, group: Group, metric: Metric) -> Vec<(String, Se
         }
     };
     if group == Group::Node {
-        history.nodes.into_iter().map(|node| (node.name, choose(node.cpu, node.memory, node.received, node.sent))).collect()
+        history
+            .nodes
+            .into_iter()
+            .map(|node| (node.name, choose(node.cpu, node.memory, node.received, node.sent)))
+            .collect()
     } else {
         let of_service = |service: ServiceHistory| {
             // The time before a service was created is not part of its minimum and its average.
-            let metrics = choose(service.cpu, service.memory, service.received, service.sent).0.into_iter().zip(service.tasks.0);
+            let metrics =
+                choose(service.cpu, service.memory, service.received, service.sent).0.into_iter().zip(service.tasks.0);
             // Less than one task on average: it ran for that share of the period.
             let while_running = |(value, tasks): (Option<f32>, Option<f32>)| {
                 Some(value? / tasks.filter(|tasks| *tasks > 0.0)?.min(1.0))

@@ -39,7 +39,11 @@ pub(super) fn read(stack: &str, settings: &FollowSettings, variables: &str) -> R
     }
     let converted = project.convert(stack, access).map_err(explain)?;
     for build in &converted.builds {
-        ensure!(build.ssh.is_empty(), "the build of {} needs an ssh agent, and a Git sync service has none", build.service);
+        ensure!(
+            build.ssh.is_empty(),
+            "the build of {} needs an ssh agent, and a Git sync service has none",
+            build.service
+        );
         for path in build.dockerfile.iter().map(PathBuf::as_path).chain([Path::new(&build.context)]) {
             inside(path).with_context(|| format!("the build of {} can't use {}", build.service, path.display()))?;
         }

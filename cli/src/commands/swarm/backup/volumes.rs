@@ -29,7 +29,8 @@ pub(super) async fn recover_all(
 ) -> Result<()> {
     let request = RecoveryRequest { repository: Some(repository), ..RecoveryRequest::default() };
     // Directories and the volumes of single replicas or global services can't follow a service to another node.
-    let (mut failed, names): (Vec<_>, Vec<_>) = restored.lost_volumes.iter().cloned().partition(|volume| volume.contains(':'));
+    let (mut failed, names): (Vec<_>, Vec<_>) =
+        restored.lost_volumes.iter().cloned().partition(|volume| volume.contains(':'));
     for (id, (_, name)) in failed.iter().filter_map(|id| Some((id, id.split_once(':')?))) {
         if !name.starts_with('/') {
             warning(&format!(

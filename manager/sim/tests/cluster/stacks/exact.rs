@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
+use skep_domain::services::canonical::canonical;
 use skep_proto::v1::DependencyCondition::{Completed, Healthy};
 use skep_proto::v1::*;
-use skep_domain::services::canonical::canonical;
 
 use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
 use crate::fixtures::{constrain, container, published, scale};
@@ -145,7 +145,12 @@ fn check(shop: &mut Shop, request: &DeployStackRequest, elections: &mut impl Ite
     let (stack, now) = (shop.stack(), objects(shop));
     let deployment = stack.deployment(answer.revision).unwrap();
     if !deployment.is_good() {
-        assert!(["failed:", "failed and was rolled back", "crash loop"].iter().any(|words| deployment.cause.contains(words)), "{stack:#?}");
+        assert!(
+            ["failed:", "failed and was rolled back", "crash loop"]
+                .iter()
+                .any(|words| deployment.cause.contains(words)),
+            "{stack:#?}"
+        );
         if deployment.result() == DeploymentResult::RolledBack {
             let again = shop.send(&DeployStackRequest { dry_run: true, ..rollback(stack.newest().unwrap().restores) });
             let is_leftover = |change: &StackChange| !before.contains_key(&(change.kind(), change.name.clone()));

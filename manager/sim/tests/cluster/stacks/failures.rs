@@ -6,7 +6,7 @@ use skep_proto::v1::DependencyCondition::{Completed, Healthy};
 use skep_proto::v1::DeploymentResult::{Deployed, Failed, Replaced, RolledBack};
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
-use skep_stacks::stack::{StackState, self};
+use skep_stacks::stack::{self, StackState};
 
 use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
 use crate::fixtures::{SECOND, attach, constrain, container, published, scale, task, volume};
@@ -101,7 +101,10 @@ fn tasks_without_a_node_and_failures_of_other_services_are_named_without_a_rollb
     let crowded = request(document([service("cron", "fragile"), reserving(service("web", "2"), 4, 5)]));
     let deployed = shop.run(&crowded);
     let [cron, web] = deployed.problems.as_slice() else { panic!("{deployed:#?}") };
-    assert!(deployed.is_good() && cron.contains("cron is in a crash loop") && web.contains("unscheduled tasks: web."), "{web}");
+    assert!(
+        deployed.is_good() && cron.contains("cron is in a crash loop") && web.contains("unscheduled tasks: web."),
+        "{web}"
+    );
     assert_eq!(skep_plan::progress::of(&shop.w.state, &shop.service("web").unwrap()).running, 3);
     let again = shop.send(&crowded).unwrap();
     assert_eq!((again.decision(), again.problems.len()), (DeployDecision::Unchanged, 2), "{again:#?}");
@@ -282,8 +285,9 @@ fn a_new_task_is_not_verified_while_its_node_cannot_report() {
         let mut shop = Shop::new();
         shop.deploy(document([service("web", "1")]));
         shop.send(&request(document([service(name, "2")]))).unwrap();
-        let runs =
-            |shop: &Shop| shop.service(name).is_some_and(|service| skep_plan::progress::of(&shop.w.state, &service).running == 1);
+        let runs = |shop: &Shop| {
+            shop.service(name).is_some_and(|service| skep_plan::progress::of(&shop.w.state, &service).running == 1)
+        };
         shop.until(100, |shop| runs(shop) && shop.image(name) == "2");
         let task = shop.w.ready(&shop.id(name)).remove(0);
         if loses_leader {
@@ -411,7 +415,7 @@ fn the_rollback_after_a_failure_keeps_an_updated_secret() {
     shop.deploy(files("a", "first"));
     let old = shop.w.state.find_secret("key").unwrap();
     let spec = SecretSpec { data: "updated".into(), ..old.spec().clone() };
-    let actions = skep_plan::versions::replace_secret(&shop.w.state, &old, spec, "updated-id", "").unwrap();
+    let actions = skep_plan::secret_versions::replace_secret(&shop.w.state, &old, spec, "updated-id", "").unwrap();
     shop.commit(actions);
     (0..10).for_each(|_| shop.turn(2000));
     for (data, keeps_failure) in [("first", false), ("updated", false), ("second", true), ("third", false)] {
@@ -433,7 +437,7 @@ fn a_job_gets_an_updated_secret_with_the_next_deployment() {
     shop.run(&rollback(1));
     let (old, tasks) = (shop.w.state.find_secret("key").unwrap(), shop.tasks("migrate"));
     let spec = SecretSpec { data: "updated".into(), ..old.spec().clone() };
-    let actions = skep_plan::versions::replace_secret(&shop.w.state, &old, spec, "updated-id", "").unwrap();
+    let actions = skep_plan::secret_versions::replace_secret(&shop.w.state, &old, spec, "updated-id", "").unwrap();
     shop.commit(actions);
     (0..10).for_each(|_| shop.turn(2000));
     assert!(shop.tasks("migrate").is_subset(&tasks), "the old migration has run");

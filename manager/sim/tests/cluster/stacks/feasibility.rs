@@ -58,7 +58,10 @@ fn what_no_suitable_node_can_run_is_refused() {
         (surveyed(web(|_| {}), image), "service web: two ports"),
         (surveyed(web(|_| {}), foreign), "the architecture is amd64, and the image is for arm64"),
         (surveyed(web(|_| {}), missing_on(&NODES)), "no node can run its tasks"),
-        (surveyed(web(|spec| constrain(spec, "node.id==node1")), missing_on(&["node1"])), "on host-node1, device /dev/x"),
+        (
+            surveyed(web(|spec| constrain(spec, "node.id==node1")), missing_on(&["node1"])),
+            "on host-node1, device /dev/x",
+        ),
         (
             DeployStackRequest { surveys: [("agent".to_owned(), missing_on(&["node2"]))].into(), ..agent },
             "some of its nodes can't run its tasks: on host-node2",

@@ -17,7 +17,7 @@ use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
-use skep_stacks::stack::{Error, self};
+use skep_stacks::stack::{self, Error};
 
 use crate::fixtures::{Stepper, annotations, attach, container, spec, task};
 

@@ -1,8 +1,8 @@
 //! Quotas of stacks, and the marks of restricted stacks.
 
-use skep_proto::id::Id;
-use skep_health::conditions::{Observations, of_swarm};
 use skep_admission::access::{admit, quotas, tokens};
+use skep_health::conditions::{Observations, of_swarm};
+use skep_proto::id::Id;
 
 use super::rights::{Change, assert_denied, label, limited, rights, web};
 use super::*;
@@ -70,7 +70,9 @@ fn the_plan_and_each_command_refuse_what_exceeds_a_default_quota() {
             spec.set_replicas(100);
             container(spec).env.push(format!("A={}", "a".repeat(100_000)));
         }),
-        ("--hosts", |spec| label(spec, "skep.http", &(0..51).map(|n| format!("{n}.test")).collect::<Vec<_>>().join(","))),
+        ("--hosts", |spec| {
+            label(spec, "skep.http", &(0..51).map(|n| format!("{n}.test")).collect::<Vec<_>>().join(","))
+        }),
         ("--grace", |spec| container(spec).stop_grace_period_ns = Some(1_000_000_000_000_000)),
         ("--tasks", |spec| {
             spec.mode =
@@ -157,7 +159,10 @@ fn the_status_names_a_task_that_outlives_its_service() {
     let is_named = |seconds: i64| {
         let observed =
             Observations { now: UnixTime::from_ns(shop.w.now + seconds * 1_000_000_000), ..Observations::default() };
-        of_swarm(&shop.w.state, &observed).conditions.iter().any(|condition| condition.hint.contains("skep kill shop_web.1."))
+        of_swarm(&shop.w.state, &observed)
+            .conditions
+            .iter()
+            .any(|condition| condition.hint.contains("skep kill shop_web.1."))
     };
     assert_eq!([10, 30].map(is_named), [false, true]);
 }

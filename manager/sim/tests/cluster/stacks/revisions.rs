@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_admission::validate;
 use skep_proto::id::{NodeFactsId, ServiceId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::DependencyCondition::{Completed, Healthy};
@@ -10,7 +11,6 @@ use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::*;
 use skep_sim::ImageFault;
 use skep_stacks::stack;
-use skep_admission::validate;
 
 use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
 use crate::fixtures::{annotations, attach, constrain, container, published, scale, spec, volume};
@@ -398,8 +398,9 @@ fn a_rollback_asks_before_a_service_leaves_its_data() {
 #[test]
 fn deployments_and_rollbacks_keep_the_replicas_of_autoscaling() {
     let labels = crate::fixtures::map(&[("skep.replicas", "2..5"), ("skep.scale-on", "cpu=70")]);
-    let file =
-        |image| document([with(service("web", image), |spec| spec.annotations.as_mut().unwrap().labels = labels.clone())]);
+    let file = |image| {
+        document([with(service("web", image), |spec| spec.annotations.as_mut().unwrap().labels = labels.clone())])
+    };
     let mut shop = Shop::new();
     shop.deploy(file("1"));
     let mut scaled = Arc::unwrap_or_clone(shop.service("web").unwrap());

@@ -1,9 +1,9 @@
 //! Deployments with limited rights, tokens, and the audit log.
 
+use skep_admission::access::tokens::{self, Credential};
+use skep_admission::access::{ImageSource, Permit, Right, audit, grants};
 use skep_plan::images::names;
 use skep_proto::id::task_container_id;
-use skep_admission::access::tokens::{Credential, self};
-use skep_admission::access::{ImageSource, Permit, Right, audit, grants};
 
 use super::*;
 use crate::fixtures::{map, published, volume};
@@ -123,7 +123,11 @@ fn a_deploy_token_gets_nothing_of_a_node() {
             )
         }),
         ("skep.backup.target", |spec| {
-            mount(spec, "shop_x", VolumeOptions { labels: map(&[("skep.backup.target", "/etc")]), ..Default::default() })
+            mount(
+                spec,
+                "shop_x",
+                VolumeOptions { labels: map(&[("skep.backup.target", "/etc")]), ..Default::default() },
+            )
         }),
         ("skep.backup.after", |spec| {
             mount(spec, "shop_x", VolumeOptions { labels: map(&[("skep.backup.after", "id")]), ..Default::default() })
@@ -185,7 +189,9 @@ fn a_deploy_token_gets_nothing_of_another_stack() {
             label(spec, "skep.http.forward-auth", "shop_db_main/check");
         }),
         ("socket", |spec| label(spec, "skep.socket", "view")),
-        ("socket", |spec| container(spec).labels = map(&[("skep.socket", "view,logs"), ("skep.socket.stacks", "shop")])),
+        ("socket", |spec| {
+            container(spec).labels = map(&[("skep.socket", "view,logs"), ("skep.socket.stacks", "shop")])
+        }),
         ("label", |spec| container(spec).labels = map(&[(skep_proto::STACK_LABEL, "shop_db")])),
         ("image", |spec| container(spec).image = "docker.io/library/ledger".into()),
         ("image", |spec| container(spec).image = "shop_db-main".into()),
@@ -441,7 +447,11 @@ fn a_token_does_not_become_the_registry_or_a_server_of_others() {
 #[test]
 fn a_later_stack_does_not_use_what_a_token_has_taken_in_its_name() {
     let mut shop = Shop::new();
-    shop.run(&limited(with_objects(web(|spec| container(spec).mounts.push(volume("shop_pay_data"))), "shop_pay_key", "1")));
+    shop.run(&limited(with_objects(
+        web(|spec| container(spec).mounts.push(volume("shop_pay_data"))),
+        "shop_pay_key",
+        "1",
+    )));
     let db = with(service("shop_pay_db", "db"), |spec| container(spec).mounts.push(volume("shop_pay_data")));
     let pay = DeployStackRequest { name: "shop_pay".to_owned(), dry_run: true, ..request(document([db])) };
     assert!(shop.send(&pay).unwrap_err().to_string().contains("belongs to stack shop"));

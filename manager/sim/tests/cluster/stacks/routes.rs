@@ -6,7 +6,8 @@ use super::{Shop, document, request, service, with};
 #[test]
 fn labels_for_traefik_are_translated_unless_a_service_runs_traefik() {
     for (image, is_translated) in [("proxy", true), ("registry.test/traefik:v3", false)] {
-        let web = with(service("shop_web", "web"), |spec| label(spec, "traefik.http.routers.a.rule", "Host(`shop.test`)"));
+        let web =
+            with(service("shop_web", "web"), |spec| label(spec, "traefik.http.routers.a.rule", "Host(`shop.test`)"));
         let notes = Shop::new().send(&request(document([web, service("shop_proxy", image)]))).unwrap().notes;
         assert_eq!(notes.concat().contains("skep.http=shop.test"), is_translated, "{notes:?}");
     }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use skep_proto::id::ServiceId;
-use skep_stacks::stack::source::{NewValues, self};
 use skep_domain::tags::PollFailure;
-use skep_stacks::tags::{TagPolls, self};
+use skep_proto::id::ServiceId;
+use skep_stacks::stack::source::{self, NewValues};
+use skep_stacks::tags::{self, TagPolls};
 
 use super::rights::{label, limited};
 use super::*;
@@ -230,7 +230,7 @@ fn a_job_gets_a_digest_with_its_service_and_nothing_else_changes() {
     // The job `seed` keeps the former version.
     let (old, seed) = (shop.w.state.find_secret("key").unwrap(), shop.tasks("seed"));
     let spec = SecretSpec { data: "updated".into(), ..old.spec().clone() };
-    shop.commit(skep_plan::versions::replace_secret(&shop.w.state, &old, spec, "updated-id", "").unwrap());
+    shop.commit(skep_plan::secret_versions::replace_secret(&shop.w.state, &old, spec, "updated-id", "").unwrap());
     find(&mut shop, DELAY, 2);
     assert!(shop.finish(2).changes.is_empty());
     answer(&mut shop, &Ok(digest(2)));
@@ -327,7 +327,8 @@ fn a_commit_waits_for_an_automatic_revision_and_stays_failed_after_it() {
 
 #[test]
 fn a_digest_that_was_rolled_back_does_not_reach_a_service_with_a_longer_delay() {
-    let mut shop = with_stack(document([following("web"), with(following("worker"), |spec| label(spec, FOLLOW, "1h"))]));
+    let mut shop =
+        with_stack(document([following("web"), with(following("worker"), |spec| label(spec, FOLLOW, "1h"))]));
     release(&mut shop, 2);
     shop.run(&rollback(0));
     find(&mut shop, 6 * DELAY, 2);

@@ -25,8 +25,7 @@ pub(super) struct AttachedSandbox {
 impl AttachedSandbox {
     fn is_same(&self, other: &Self) -> bool {
         let sandbox = Arc::ptr_eq(&self.sandbox, &other.sandbox) || self.sandbox == other.sandbox;
-        sandbox
-            && (self.lease, &self.bound_ports, &self.callers) == (other.lease, &other.bound_ports, &other.callers)
+        sandbox && (self.lease, &self.bound_ports, &self.callers) == (other.lease, &other.bound_ports, &other.callers)
     }
 
     /// The node's ports that are forwarded to this sandbox, each with the port in the container.

@@ -2,12 +2,12 @@
 //! assignments that follow from it. It may read the tasks of its own service, so the cluster grows by other services.
 
 use anyhow::{Context, Result, ensure};
+use skep_admission::validate;
+use skep_domain::rollout::Rollout;
+use skep_domain::round::inputs::Heartbeat;
 use skep_proto::id::{NetworkId, NodeFactsId, NodeId, ServiceId, VolumeId};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action, ServiceSpec, TaskState};
-use skep_domain::round::inputs::Heartbeat;
-use skep_domain::rollout::Rollout;
-use skep_admission::validate;
 
 use crate::id;
 use crate::swarm::{GIB, GROUP, SERVICE, Swarm, report};
@@ -36,7 +36,11 @@ pub(crate) const EVENTS: [(&str, Setup, Event); 35] = [
     ),
     ("a task with a limit for each node fails", |swarm| swarm.start(|spec| placement(spec).max_replicas = 2), fail),
     ("a task fails while others wait for memory", waiting, fail),
-    ("a task fails while an update waits for memory", |swarm| beside_other(swarm).and_then(|()| block_update(swarm)), fail),
+    (
+        "a task fails while an update waits for memory",
+        |swarm| beside_other(swarm).and_then(|()| block_update(swarm)),
+        fail,
+    ),
     ("a task fails while most nodes are full", mostly_full, fail_any),
     ("a task fails while global tasks wait for memory", waiting_global, fail),
     ("a task on a small network fails", small_network, fail_any),

@@ -17,15 +17,15 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail, ensure};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
+use skep_domain::round::draft::Plan;
+use skep_domain::round::inputs::Inputs;
 use skep_net_plan as net;
-use skep_plan::assignment::Delta;
 use skep_plan::Planner;
+use skep_plan::assignment::Delta;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action};
 use skep_state::State;
-use skep_domain::round::draft::Plan;
-use skep_domain::round::inputs::Inputs;
 
 const RESULTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/benchmarks/instructions.json");
 const TOLERANCE: f64 = 1.1;

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use skep_plan::assignment::Delta;
+use skep_admission::validate;
+use skep_domain::round::inputs::{Heartbeat, Inputs};
 use skep_plan::Planner;
+use skep_plan::assignment::Delta;
 use skep_proto::formats::WIRE;
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action, ServiceSpec, TaskState};
 use skep_state::{State, Value};
-use skep_domain::round::inputs::{Heartbeat, Inputs};
-use skep_admission::validate;
 
 use crate::{id, node};
 

@@ -4,8 +4,8 @@
 //! Such a run only prints its results.
 
 mod load;
-mod stack;
 mod scenarios;
+mod stack;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,11 +15,11 @@ use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 use skep_lab::layout::OUTSIDE;
 use skep_net_kernel::ns::Namespace;
-use skep_tests::{client, artifact, shell_archive};
+use skep_tests::{artifact, client, shell_archive};
 
 use self::load::{RATE, TIMEOUT};
-use self::stack::{Event, Measurement, PROXY_NETWORK};
 use self::scenarios::{GUNICORN, Group, PHP, Scenario};
+use self::stack::{Event, Measurement, PROXY_NETWORK};
 use crate::report::{Summary, publish, replace_in_readme};
 use crate::stage::{Contestant, Engine, command, on_stage_with};
 
@@ -35,7 +35,9 @@ pub(crate) fn compare() -> Result<()> {
     let selection = env::var("SKEP_RELEASES").ok();
     let with_peer = !env::var("SKEP_PEER").is_ok_and(|value| value == "no");
     let [compared, good] = [scenarios::compared(), scenarios::good()].map(|mut groups| {
-        groups.retain(|(name, _)| selection.as_ref().is_none_or(|names| names.split(',').any(|selected| selected == *name)));
+        groups.retain(|(name, _)| {
+            selection.as_ref().is_none_or(|names| names.split(',').any(|selected| selected == *name))
+        });
         groups
     });
     ensure!(compared.len() + good.len() > 0, "SKEP_RELEASES names no group of releases/scenarios.rs");

@@ -91,7 +91,8 @@ impl Stack<'_> {
         if self.scenario.mode == "database" {
             self.contestant.ok("n1", &["service", "scale", &format!("{}_db=0", self.name)])?;
         }
-        let releases = || (1..=self.scenario.releases).try_for_each(|number| self.release(number, &mut measurement.events));
+        let releases =
+            || (1..=self.scenario.releases).try_for_each(|number| self.release(number, &mut measurement.events));
         let (result, requests) = site.visit_during(releases);
         measurement.requests = requests;
         result
@@ -174,7 +175,8 @@ impl Stack<'_> {
     fn late_events(&self, version: usize) -> Result<Vec<Event>> {
         let conditions = findings(&self.contestant.lab, "n1")?;
         let objects = [&self.name, &self.service];
-        let is_shown = conditions.iter().any(|finding| finding.kind == "revision-failed" && objects.contains(&&finding.object));
+        let is_shown =
+            conditions.iter().any(|finding| finding.kind == "revision-failed" && objects.contains(&&finding.object));
         let events = [(is_shown, Event::ConditionShown), (self.is_undone(version)?, Event::RolledBackLater)];
         Ok(events.into_iter().filter_map(|(has_happened, event)| has_happened.then_some(event)).collect())
     }

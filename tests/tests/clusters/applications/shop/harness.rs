@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use skep_lab::Stage;
-use skep_tests::{Cluster, DEADLINE, api, eventually, artifact, retry};
+use skep_tests::{Cluster, DEADLINE, api, artifact, eventually, retry};
 
 use super::images;
 use super::orders::Orders;

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use skep_tests::{Cluster, api, client, artifact, retry};
+use skep_tests::{Cluster, api, artifact, client, retry};
 use tempfile::TempDir;
 
 /// Process 1 changes its user, as in most images, and so loses its parent-death signal.

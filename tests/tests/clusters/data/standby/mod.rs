@@ -256,8 +256,10 @@ mod long {
         }
         let (mut done, mut rounds) = (0, 0);
         while done < wanted {
-            let primaries =
-                databases.iter().map(|database| Ok(database.await_protection()?[0].clone())).collect::<Result<Vec<_>>>()?;
+            let primaries = databases
+                .iter()
+                .map(|database| Ok(database.await_protection()?[0].clone()))
+                .collect::<Result<Vec<_>>>()?;
             let victim = primaries.choose(&mut random).context("no database")?;
             let hit = databases.iter_mut().zip(&primaries).filter(|(_, primary)| *primary == victim);
             let mut hit: Vec<_> = hit.map(|(database, _)| database).collect();

@@ -134,7 +134,8 @@ fn expensive_log_searches_delay_no_administrator_and_end_with_their_token() -> R
     let last_line = || admin(&cluster, "service logs --tail 1 shop_web");
     eventually("the whole log", || promptly("the log", last_line))?;
     let search = |token: &str, query: &str| {
-        let (status, stream) = open(&cluster, "n1", token, &format!("GET /services/shop_web/logs?stdout=1&{query}"), "")?;
+        let (status, stream) =
+            open(&cluster, "n1", token, &format!("GET /services/shop_web/logs?stdout=1&{query}"), "")?;
         ensure!(status == 200, "{query}: {status}");
         Ok(stream)
     };

@@ -140,7 +140,8 @@ impl Pipeline<'_> {
         };
         get(&format!("{}:8080", self.cluster.lab.address("n2")?), "30s")?;
         let page = admin(self.cluster, "exec private /whoami get http://127.0.0.1/")?;
-        let direct = page.lines().find_map(|line| line.strip_prefix("IP: ").filter(|address| address.starts_with("10.0.0.")));
+        let direct =
+            page.lines().find_map(|line| line.strip_prefix("IP: ").filter(|address| address.starts_with("10.0.0.")));
         let format = "{{range .Endpoint.VirtualIPs}}{{.Addr}}{{end}}";
         let virtual_ip = self.cluster.skep("n1", &["service", "inspect", "--format", format, "private"])?;
         for address in [direct.with_context(|| page.clone())?, virtual_ip.trim().trim_end_matches("/24")] {

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use skep_common::labels::HttpProbe;
 use skep_lifecycle::{
-    AfterRun, Answer, Command, Container, Desired, Exit, Facts, FailedCheck, HealthStatus, Lifecycle, Readiness, Request,
-    Sandbox,
+    AfterRun, Answer, Command, Container, Desired, Exit, Facts, FailedCheck, HealthStatus, Lifecycle, Readiness,
+    Request, Sandbox,
 };
 use skep_proto::time::unix_ns;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,7 +19,7 @@ use crate::container::supervisor::steps::Steps;
 use crate::container::{SIGKILL, spec};
 use crate::error::{Error, Result};
 use crate::events::{Action, Event, Observer};
-use crate::tasks::{AssignedTask, RequiredPorts, TaskContainer, TaskSteps};
+use crate::container::tasks::{AssignedTask, RequiredPorts, TaskContainer, TaskSteps};
 
 /// Timeout of a command that changes something. Longer than the timeouts inside of a step.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(300);

@@ -26,7 +26,7 @@ use crate::container::supervisor::executor::Executor;
 use crate::container::supervisor::requests::{RequestOptions, UserRequest};
 use crate::container::supervisor::steps::{NodeSteps, Steps};
 use crate::error::{Error, Result};
-use crate::tasks::{AssignedTask, ManagerLink, TaskSteps};
+use crate::container::tasks::{AssignedTask, ManagerLink, TaskSteps};
 
 /// The pauses before a failed command is repeated.
 pub(crate) const RETRY: ExponentialBuilder =
@@ -189,7 +189,8 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
     async fn perform(&mut self, command: Command, task: Option<&AssignedTask>, is_paused: bool) -> CommandOutcome {
         let mut run_state = self.executor.entry().run_state.subscribe();
         let pause_changed = async move { run_state.wait_for(|now| now.is_paused != is_paused).await.is_ok() };
-        let (request, options) = self.transition.as_ref().map(|transition| (transition.request, transition.options)).unwrap_or_default();
+        let (request, options) =
+            self.transition.as_ref().map(|transition| (transition.request, transition.options)).unwrap_or_default();
         tracing::debug!(?command, ?request, "next step");
         let work = self.executor.carry_out(command, &mut self.lifecycle, task, request, options);
         let work = async {

@@ -15,7 +15,7 @@ use crate::container::state::ContainerEntry;
 use crate::container::streams;
 use crate::error::{Error, Result};
 use crate::events::{NetworkAction, emit_volume_events};
-use crate::tasks::AssignedTask;
+use crate::container::tasks::AssignedTask;
 
 /// How long attached clients may take to read the rest of the output before a container is removed automatically.
 const READER_TIMEOUT: Duration = Duration::from_secs(5);

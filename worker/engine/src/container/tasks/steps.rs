@@ -231,7 +231,8 @@ impl TaskSteps for NodeSteps {
         let Some((probe, namespace, addresses)) = siblings() else { return Answers::new() };
         let ask = |endpoint| http_probe::ask(task.agent(), namespace.clone(), endpoint, probe, SIBLING_TIMEOUT);
         let answers = futures::future::join_all(addresses.into_iter().take(MAX_SIBLINGS).map(ask)).await;
-        let mut answers: Vec<_> = answers.into_iter().flatten().filter_map(|(port, answer)| Some((port, answer?))).collect();
+        let mut answers: Vec<_> =
+            answers.into_iter().flatten().filter_map(|(port, answer)| Some((port, answer?))).collect();
         // The last one of each port stays.
         answers.sort_by_key(|(_, answer)| answer.quality());
         answers.into_iter().collect()

@@ -99,7 +99,9 @@ mod tests {
             change(&mut image);
             let refusal = check_image(&ContainerSpec::default(), &image, needs_port).err().map(String::from);
             assert!(
-                refusal.as_ref().map_or(expected.is_empty(), |refusal| !expected.is_empty() && refusal.contains(expected)),
+                refusal
+                    .as_ref()
+                    .map_or(expected.is_empty(), |refusal| !expected.is_empty() && refusal.contains(expected)),
                 "{expected}: {refusal:?}"
             );
         }

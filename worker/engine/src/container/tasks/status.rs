@@ -36,7 +36,9 @@ pub(super) fn status(
         (None, TaskState::Failed, Some(why)) => format!("task: {NON_ZERO_EXIT} ({code}): {why}"),
         (None, TaskState::Failed, None) if oom_killed => format!("task: out of memory; {NON_ZERO_EXIT} ({code})"),
         (None, TaskState::Failed, None) => format!("task: {NON_ZERO_EXIT} ({code})"),
-        (None, TaskState::Running, _) => failed_check.map(|failed_check| failed_check_error(failed_check, routed_at, probe)).unwrap_or_default(),
+        (None, TaskState::Running, _) => {
+            failed_check.map(|failed_check| failed_check_error(failed_check, routed_at, probe)).unwrap_or_default()
+        }
         _ => String::new(),
     };
     // The time of the change, which may be long before this daemon started.
@@ -87,7 +89,11 @@ pub(super) fn status(
     }
 }
 
-fn failed_check_error(failed_check: FailedCheck, routed_at: Option<&HttpEndpoint>, probe: Option<&HttpProbe>) -> String {
+fn failed_check_error(
+    failed_check: FailedCheck,
+    routed_at: Option<&HttpEndpoint>,
+    probe: Option<&HttpProbe>,
+) -> String {
     let routed: Vec<String> = routed_at.iter().flat_map(|at| at.addresses()).map(|at| at.port().to_string()).collect();
     let (ports, http_port) = match &routed[..] {
         [] => ("its published ports".to_owned(), None),
@@ -107,7 +113,9 @@ fn failed_check_error(failed_check: FailedCheck, routed_at: Option<&HttpEndpoint
         (FailedCheck::ClosedPorts(Some(other)), _) if other.ip().is_loopback() => {
             format!("{closed}: it listens on {other}, not 0.0.0.0:{}", other.port())
         }
-        (FailedCheck::ClosedPorts(Some(other)), Some(port)) => format!("{closed}: it listens on {}, not {port}", other.port()),
+        (FailedCheck::ClosedPorts(Some(other)), Some(port)) => {
+            format!("{closed}: it listens on {}, not {port}", other.port())
+        }
         (FailedCheck::ClosedPorts(Some(other)), None) => format!("{closed}: it listens on {}", other.port()),
         (FailedCheck::Error(status), _) => format!("task: {request} returns {status}; {advice}"),
         (FailedCheck::Silence, _) => format!("task: it accepts connections, but {request} gets no response"),

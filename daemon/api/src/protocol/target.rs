@@ -60,15 +60,15 @@ impl Target {
 }
 
 /// The path of a route, split at its variable.
-pub(super) struct PathPattern<'a> {
+pub(crate) struct PathPattern<'a> {
     before: &'a str,
     /// The name of the variable.
-    pub(super) name: &'a str,
+    pub(crate) name: &'a str,
     after: &'a str,
 }
 
 /// `None`: the path has no variable.
-pub(super) fn pattern(path: &str) -> Option<PathPattern<'_>> {
+pub(crate) fn pattern(path: &str) -> Option<PathPattern<'_>> {
     let (before, rest) = path.split_once('{')?;
     let (name, after) = rest.split_once('}')?;
     Some(PathPattern { before, name, after })

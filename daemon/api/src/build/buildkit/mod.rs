@@ -14,7 +14,7 @@ mod gateway;
 mod history;
 mod options;
 mod progress;
-pub(super) mod query;
+pub(crate) mod query;
 mod session;
 mod solve;
 mod state;

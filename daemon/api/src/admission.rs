@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use http::HeaderMap;
-use skep_common::Hinted;
-use skep_proto::v1::{GrantKind, ServiceSpec};
 use skep_admission::access::{Denial, ImageSource, Permit, grants};
+use skep_common::Hinted;
 use skep_domain::tags::registry_host;
+use skep_proto::v1::{GrantKind, ServiceSpec};
 
 use crate::backends::ImageResolver;
-use crate::images::registries;
 use crate::{ApiError, Swarm};
+use crate::protocol::registry_auth;
 
 /// Completes and checks the specification in a request. `before`: the current one.
 pub(crate) async fn service(
@@ -44,8 +44,8 @@ pub(crate) fn login(
     before: Option<&ServiceSpec>,
     headers: &HeaderMap,
 ) -> Result<String, ApiError> {
-    if !registries::credentials(headers)?.is_empty() {
-        return Ok(registries::auth(headers).to_owned());
+    if !registry_auth::credentials(headers)?.is_empty() {
+        return Ok(registry_auth::auth(headers).to_owned());
     }
     // A limited caller must not send the login of another user to its own registry, nor pull other images with it.
     let inherited =

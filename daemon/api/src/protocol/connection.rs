@@ -54,11 +54,11 @@ impl ConnectionHandle {
         }
     }
 
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.slot.strong_count() > 0
     }
 
-    pub(super) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn is(&self, other: &Self) -> bool {
         self.slot.ptr_eq(&other.slot)
     }
 }

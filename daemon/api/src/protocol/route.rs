@@ -1,9 +1,7 @@
-//! What a route declares. The router gets its handlers only from a [`Row`], and a row needs all of these declarations.
+//! What a route declares. Each row of the table in `routes` needs all of these declarations.
 
 use std::time::Duration;
 
-use axum::handler::Handler;
-use axum::routing::{self, MethodRouter};
 use http::Method;
 use skep_admission::access::Right;
 
@@ -35,7 +33,7 @@ pub(crate) enum Verb {
 
 impl Verb {
     /// How closely this matches a method. Of the routes of a path, the highest one answers. `None`: it does not match.
-    pub(super) fn rank(self, method: &Method) -> Option<u8> {
+    pub(crate) fn rank(self, method: &Method) -> Option<u8> {
         match (self, method) {
             (Self::Get, &Method::GET)
             | (Self::Head, &Method::HEAD)
@@ -218,40 +216,3 @@ impl TimeLimit {
     }
 }
 
-/// A route with its handler, which depends on a state `S`.
-pub(super) struct Row<S> {
-    pub(super) route: Route,
-    pub(super) handler: MethodRouter<S>,
-}
-
-/// A route of Docker's API.
-pub(super) fn docker<T: 'static, S: Clone + Send + Sync + 'static>(
-    verb: Verb,
-    path: &'static str,
-    handler: impl Handler<T, S>,
-    access: Access,
-    forwarding: Forwarding,
-) -> Row<S> {
-    let handler = match verb {
-        Verb::Get => routing::get(handler),
-        Verb::Head => routing::head(handler),
-        Verb::Post => routing::post(handler),
-        Verb::Put => routing::put(handler),
-        Verb::Delete => routing::delete(handler),
-        Verb::Any => routing::any(handler),
-    };
-    Row { route: Route { verb, path, access, forwarding, is_own: false }, handler }
-}
-
-/// A route that only Skep has.
-pub(super) fn skep<T: 'static, S: Clone + Send + Sync + 'static>(
-    verb: Verb,
-    path: &'static str,
-    handler: impl Handler<T, S>,
-    access: Access,
-    forwarding: Forwarding,
-) -> Row<S> {
-    let mut row = docker(verb, path, handler, access, forwarding);
-    row.route.is_own = true;
-    row
-}

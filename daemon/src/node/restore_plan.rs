@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_admission::validate;
 use skep_api::ApiError;
 use skep_api::backends::NodeChoices;
 use skep_common::Hinted;
+use skep_domain::volumes::swarm_backups;
 use skep_manager::backup::Backup;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role, Volume, VolumeKind};
 use skep_state::{FindError, State};
-use skep_domain::volumes::swarm_backups;
-use skep_admission::validate;
 
 /// The first manager of a restored swarm.
 #[derive(Debug)]

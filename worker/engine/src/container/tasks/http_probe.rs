@@ -40,7 +40,8 @@ pub struct HttpEndpoint {
 impl HttpEndpoint {
     /// Adds what a task or an endpoint has besides its first port.
     pub fn new(address: SocketAddr, listeners: Option<&HttpListeners>) -> Self {
-        let other_ports = listeners.iter().flat_map(|listeners| &listeners.other_ports).filter_map(|port| (*port).try_into().ok());
+        let other_ports =
+            listeners.iter().flat_map(|listeners| &listeners.other_ports).filter_map(|port| (*port).try_into().ok());
         Self { address, other_ports: other_ports.collect(), has_tls: listeners.is_some_and(|listeners| listeners.tls) }
     }
 
@@ -61,9 +62,13 @@ pub(super) async fn ask(
     limit: Duration,
 ) -> Vec<(Option<u16>, Option<Answer>)> {
     // A task of an earlier version may lack a port.
-    let requests: Vec<_> =
-        probe.requests.iter().filter(|request| request.port.is_none_or(|port| task.other_ports.contains(&port))).collect();
-    let answers = join_all(requests.iter().map(|request| ask_port(agent, &namespace, &task, request, probe.tls, limit))).await;
+    let requests: Vec<_> = probe
+        .requests
+        .iter()
+        .filter(|request| request.port.is_none_or(|port| task.other_ports.contains(&port)))
+        .collect();
+    let answers =
+        join_all(requests.iter().map(|request| ask_port(agent, &namespace, &task, request, probe.tls, limit))).await;
     requests.iter().map(|request| request.port).zip(answers).collect()
 }
 

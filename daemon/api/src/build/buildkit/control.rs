@@ -21,9 +21,9 @@ use super::export;
 use super::progress::timestamp;
 use super::session::SESSION_HEADER;
 use super::state::Build;
+use crate::backends::BoxStream;
 use crate::build::builder::Builder;
 use crate::build::options::allows_host_network;
-use crate::backends::BoxStream;
 
 /// Bytes that wait to be sent in a session: the default window of HTTP/2.
 const SESSION_BUFFER: usize = 64 << 10;

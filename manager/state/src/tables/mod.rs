@@ -1,6 +1,11 @@
 //! The tables and their queries. A clone of [`State`] is a snapshot: it shares memory with the original and does not
 //! change.
 
+pub(crate) mod volumes;
+pub(crate) mod mounts;
+pub(crate) mod records;
+pub(crate) mod containers;
+
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -16,13 +21,13 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Cluster, Config, Network, Node, RemovedNode, Secret, Service, Task, TaskSpec};
 
 use crate::answered::Answered;
-use crate::containers::ContainerIndex;
 use crate::groups::Groups;
-use crate::mounts::MountIndex;
-use crate::records::RecordTables;
 use crate::removed::RemovedNodes;
-use crate::volumes::VolumeIndex;
 use crate::workload::{NodeCounts, TaskTotals, Usage, Workload};
+use records::RecordTables;
+use containers::ContainerIndex;
+use mounts::MountIndex;
+use volumes::VolumeIndex;
 
 /// The objects of one kind by id.
 pub(crate) type Table<T> = OrdMap<OwnedId<T>, Arc<T>>;
@@ -376,7 +381,8 @@ impl State {
 
     /// The predecessor whose room and addresses a prepared task may take, because that one can end before it starts.
     pub fn yielding_predecessor(&self, task: &Task) -> Option<Arc<Task>> {
-        let may_stop_first = task.is_prepared() && task.replaces().order() != skep_proto::v1::ReplacementOrder::StartFirst;
+        let may_stop_first =
+            task.is_prepared() && task.replaces().order() != skep_proto::v1::ReplacementOrder::StartFirst;
         may_stop_first.then(|| self.predecessor_of(task)).flatten()
     }
 

@@ -12,7 +12,7 @@ use skep_runtime::Fence;
 use tonic::Status;
 
 pub(crate) struct Voter {
-    pub(super) node_id: OwnedNodeId,
+    pub(crate) node_id: OwnedNodeId,
     /// Names the node that has the promise, so that the next daemon can vote for it at once.
     file: PathBuf,
     promise: Mutex<Promise>,
@@ -31,7 +31,7 @@ impl Voter {
     }
 
     /// How long this node's vote belongs to another one.
-    pub(super) fn own_wait(&self) -> Duration {
+    pub(crate) fn own_wait(&self) -> Duration {
         self.promise.lock().wait_of(self.node_id.as_str(), Fence::now())
     }
 
@@ -60,7 +60,7 @@ impl Voter {
     }
 }
 
-pub(super) fn may_hold(floating: &FloatingIp, node_id: &NodeId) -> bool {
+pub(crate) fn may_hold(floating: &FloatingIp, node_id: &NodeId) -> bool {
     floating.voters.iter().any(|voter| voter.may_hold && voter.node_id == node_id.as_str())
 }
 

@@ -17,8 +17,8 @@ use tonic::{Request, Status};
 
 use super::session::MAX_MESSAGE;
 use super::state::{Build, Export, ExportKind};
-use crate::build::builder::Builder;
 use crate::backends::Upload;
+use crate::build::builder::Builder;
 use crate::protocol::file_mode;
 
 /// Maximum bytes of an archive in one message; clients accept less than 4 MiB.
