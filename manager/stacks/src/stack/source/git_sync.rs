@@ -1,6 +1,7 @@
 //! The service that reads the Compose files of a repository, so that no manager has to.
 
-use skep_common::labels::{HTTP, HTTP_PORT, Labels, PROGRAM, BINARY_PATH, SOCKET, SOCKET_PATH, SOCKET_STACKS};
+use skep_admission::validate;
+use skep_common::labels::{BINARY_PATH, HTTP, HTTP_PORT, Labels, PROGRAM, SOCKET, SOCKET_PATH, SOCKET_STACKS};
 use skep_common::source::{WEBHOOK_PORT, WEBHOOK_SECRET, git_sync_name, webhook_address};
 use skep_proto::id::{ServiceId, StackSourceId};
 use skep_proto::v1::{
@@ -8,7 +9,6 @@ use skep_proto::v1::{
     StackObjectKind, StackSource, TaskSpec,
 };
 use skep_state::State;
-use skep_admission::validate;
 
 use crate::stack::error::Error;
 

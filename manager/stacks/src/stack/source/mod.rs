@@ -24,19 +24,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::text;
+use skep_domain::source::is_open;
 use skep_proto::id::{ServiceId, StackId, StackSourceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::source_change::Kind;
 use skep_proto::v1::{
-    Action, DeploymentResult, SourceAttempt, SourceChange, SourceChangeResponse, SourcePoll, SourceRefusal, Stack,
+    Action, DeploymentResult, SourceAccess, SourceAccessRequest, SourceAttempt, SourceChange, SourceChangeResponse, SourcePoll, SourceRefusal, Stack,
     StackDeployment, StackSource,
 };
 use skep_state::State;
-use skep_domain::source::is_open;
 
 use super::error::Error;
 use super::history;
-pub use settings::access;
 
 /// The pauses after the refusals of one attempt. A pipeline may still be pushing the image that a commit names, or a
 /// manager may have failed. A refusal has changed nothing, unlike a revision that has failed.
@@ -103,6 +102,26 @@ pub fn change(
     Ok((actions, answer))
 }
 
+/// What a poll needs.
+///
+/// # Errors
+/// The settings of the request are not valid, or it has none and the stack follows no repository.
+pub fn access(
+    state: &State,
+    SourceAccessRequest { stack, settings }: SourceAccessRequest,
+) -> Result<SourceAccess, Error> {
+    let source = match settings {
+        Some(settings) => {
+            settings::check(&stack, &settings)?;
+            StackSource { id: stack, settings: Some(settings), ..StackSource::default() }
+        }
+        None => Arc::unwrap_or_clone(of(state, &stack)?),
+    };
+    let read = settings::secrets(state, source.settings());
+    let access = read.unwrap_or_else(|error| SourceAccess { error: error.to_string(), ..SourceAccess::default() });
+    Ok(SourceAccess { source: Some(source), ..access })
+}
+
 fn of(state: &State, stack: &str) -> Result<Arc<StackSource>, Error> {
     state.stack_source(StackSourceId::new(stack)).ok_or_else(|| {
         Error::refused(
@@ -165,7 +184,9 @@ fn due_at(source: &StackSource) -> Option<UnixTime> {
 /// prevent its rollback. A user's request does not wait for the monitoring period.
 fn waits_for_automatic_revision(state: &State, source: &StackSource, now: UnixTime) -> bool {
     let stack = state.stack(StackId::new(&source.id)).unwrap_or_default();
-    let Some(automatic) = stack.newest().filter(|deployment| history::is_automatic_revision(deployment)) else { return false };
+    let Some(automatic) = stack.newest().filter(|deployment| history::is_automatic_revision(deployment)) else {
+        return false;
+    };
     let is_monitored = now < UnixTime::from_ns(automatic.monitored_until_ns);
     due_at(source).is_some_and(|due| due <= now)
         && (automatic.result() == DeploymentResult::Deploying || is_monitored && !source.attempt().is_requested)

@@ -1,12 +1,11 @@
 //! Validates the settings of a source, and reads the secrets that they name.
 
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
 use skep_proto::time::duration;
-use skep_proto::v1::{SourceAccess, SourceAccessRequest, SourceSettings, StackSource};
+use skep_proto::v1::{SourceAccess, SourceSettings};
 use skep_state::State;
 
 use crate::stack::error::{Error, check_name};
@@ -16,27 +15,7 @@ const INTERVALS: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::f
 /// The most bytes of all settings together.
 const MAX_BYTES: usize = 4096;
 
-/// What a poll needs.
-///
-/// # Errors
-/// The settings of the request are not valid, or it has none and the stack follows no repository.
-pub fn access(
-    state: &State,
-    SourceAccessRequest { stack, settings }: SourceAccessRequest,
-) -> Result<SourceAccess, Error> {
-    let source = match settings {
-        Some(settings) => {
-            check(&stack, &settings)?;
-            StackSource { id: stack, settings: Some(settings), ..StackSource::default() }
-        }
-        None => Arc::unwrap_or_clone(super::of(state, &stack)?),
-    };
-    let read = secrets(state, source.settings());
-    let access = read.unwrap_or_else(|error| SourceAccess { error: error.to_string(), ..SourceAccess::default() });
-    Ok(SourceAccess { source: Some(source), ..access })
-}
-
-fn secrets(state: &State, settings: &SourceSettings) -> Result<SourceAccess, Error> {
+pub(super) fn secrets(state: &State, settings: &SourceSettings) -> Result<SourceAccess, Error> {
     let ((_, credentials), (variables_id, variables)) =
         (secret(state, &settings.credentials)?, secret(state, &settings.variables)?);
     Ok(SourceAccess { credentials: credentials.trim().to_owned(), variables, variables_id, ..SourceAccess::default() })
