@@ -1,8 +1,16 @@
-//! Removes unused images: old ones, and more when the disk is nearly full. [`select`] decides and is pure.
+//! Removes unused images: old ones, and more when the disk is nearly full. Under disk pressure, it removes the build
+//! cache first. [`select`] decides and is pure.
 //!
 //! By default only *leftovers* are removed: images that came for tasks or were replaced by a newer build. The settings
 //! can extend this to the images of users. An image that a container uses, or that a service or a rollback needs, is
 //! never removed.
+//!
+//! The other parts of the rule for disk pressure:
+//!
+//! - `worker/tree/src/room.rs` has the thresholds, and the reserve at which the daemon's own writes stop.
+//! - `worker/runtime/src/kept_logs/mod.rs` keeps fewer old logs as the disk fills up.
+//! - `worker/engine/src/volumes/pool.rs` shrinks the btrfs image of standby copies.
+//! - `worker/src/facts/disk/consumers.rs` chooses the consumers that `skep status` names.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -10,11 +18,14 @@ use std::time::{Duration, Instant, SystemTime};
 use skep_api::Images;
 use skep_image::{ImageUse, Store};
 use skep_tree::{DiskUsage, Supply};
+use tokio::task::spawn_blocking;
 
-/// How often the images are looked at while the disk has room.
+/// The time between two clean-ups while the disk has room.
 const INTERVAL: Duration = Duration::from_secs(600);
-/// How often the disk is looked at, and the images while it is nearly full.
-const DISK_INTERVAL: Duration = Duration::from_secs(60);
+/// The same while space is needed. A clean-up reads all images, and may ask a manager.
+const SHORT_INTERVAL: Duration = Duration::from_secs(30);
+/// How often the free space is read.
+const DISK_INTERVAL: Duration = Duration::from_secs(10);
 /// An image that was used within this time is kept, even if the disk is full: the next task may need it.
 const RECENT_USE: Duration = Duration::from_secs(3600);
 /// The same for leftovers. A task has created its container by then, and a deployment has stored the digest of a build.
@@ -54,48 +65,84 @@ impl DiskSpace {
     fn is_above(self, percent: u8) -> bool {
         self.used > self.size / 100 * u64::from(percent)
     }
+
+    fn needs_space(self) -> bool {
+        self.is_under_pressure || self.is_above(LEFTOVERS_ABOVE)
+    }
 }
 
 impl Policy {
+    /// The time between two clean-ups. `has_failed`: the first of them has failed.
+    fn interval(self, disk: DiskSpace, has_failed: bool) -> Duration {
+        let is_full = disk.needs_space() || self.disk_above.is_some_and(|percent| disk.is_above(percent));
+        let longest = if is_full || has_failed { SHORT_INTERVAL } else { INTERVAL };
+        self.leftovers_after.unwrap_or(longest).clamp(Duration::from_secs(1), longest)
+    }
+
     /// Whether an image that nothing uses is removed.
     fn removes(self, image: &ImageUse, disk: DiskSpace, now: SystemTime) -> bool {
         let unused = now.duration_since(image.used).unwrap_or_default();
-        let needs_space = disk.is_under_pressure || disk.is_above(LEFTOVERS_ABOVE);
-        let as_leftover = |after: Duration| unused > after || (needs_space && unused > RECENT_LEFTOVER);
+        let as_leftover = |after: Duration| unused > after || (disk.needs_space() && unused > RECENT_LEFTOVER);
         (image.leftover && self.leftovers_after.is_some_and(as_leftover))
             || self.unused_for.is_some_and(|most| unused > most)
             || (self.disk_above.is_some_and(|percent| disk.is_above(percent)) && unused > RECENT_USE)
     }
 }
 
-/// Removes images according to the policy until cancelled. Returns at once if the policy is empty.
+/// Runs until it is dropped.
 pub(crate) async fn run(policy: Policy, store: Arc<Store>, images: Images) {
-    if policy == Policy::default() {
-        return;
-    }
-    let interval = policy.leftovers_after.unwrap_or(INTERVAL).clamp(Duration::from_secs(1), INTERVAL);
-    let mut cleaned: Option<Instant> = None;
+    let pause = policy.leftovers_after.unwrap_or(DISK_INTERVAL).clamp(Duration::from_secs(1), DISK_INTERVAL);
+    // The time of the last clean-up, and whether it has failed.
+    let mut last: Option<(Instant, bool)> = None;
     loop {
-        let is_due = cleaned.is_none_or(|at| at.elapsed() >= interval);
-        match clean(policy, &store, &images, is_due).await {
-            Ok(()) if is_due => cleaned = Some(Instant::now()),
-            Ok(()) => {}
-            // A node that has just started has no session yet.
-            Err(error) => tracing::info!(error = format!("{error:#}"), "unused images are not removed now"),
+        tokio::time::sleep(pause).await;
+        let Ok(disk) = disk_space(&store).await else { continue };
+        if last.is_some_and(|(at, has_failed)| at.elapsed() < policy.interval(disk, has_failed)) {
+            continue;
         }
-        tokio::time::sleep(interval.min(DISK_INTERVAL)).await;
+        if disk.is_under_pressure
+            && let Err(error) = remove_build_cache(Arc::clone(&store)).await
+        {
+            tracing::warn!(error = format!("{error:#}"), "the build cache can't be removed");
+        }
+        let removed = remove_images(policy, &store, &images).await;
+        // A node that has just started has no session yet.
+        if let Err(error) = &removed {
+            tracing::info!(error = format!("{error:#}"), "unused images are not removed now");
+        }
+        last = Some((Instant::now(), removed.is_err()));
     }
 }
 
-/// Does nothing unless `is_due` is set or the disk is nearly full.
-pub(crate) async fn clean(policy: Policy, store: &Arc<Store>, images: &Images, is_due: bool) -> anyhow::Result<()> {
+async fn disk_space(store: &Arc<Store>) -> anyhow::Result<DiskSpace> {
+    let store = Arc::clone(store);
+    Ok(spawn_blocking(move || DiskSpace::of(&store)).await??)
+}
+
+/// Keeps what running builds use, and entries whose layers an image needs anyway.
+async fn remove_build_cache(store: Arc<Store>) -> anyhow::Result<()> {
+    let remove = move || anyhow::Ok((store.prune_cache_mounts()?, store.prune_cache(|_| false, 0)?));
+    let (mounts, pruned) = spawn_blocking(remove).await??;
+    if mounts > 0 || !pruned.keys.is_empty() {
+        tracing::info!(
+            mounts,
+            entries = pruned.keys.len(),
+            bytes = pruned.bytes,
+            "build cache removed under disk pressure"
+        );
+    }
+    Ok(())
+}
+
+async fn remove_images(policy: Policy, store: &Arc<Store>, images: &Images) -> anyhow::Result<()> {
+    if policy == Policy::default() {
+        return Ok(());
+    }
+    // The removal of the build cache may have freed enough.
+    let disk = disk_space(store).await?;
     let reader = Arc::clone(store);
-    let read = move || -> anyhow::Result<_> {
-        let disk = DiskSpace::of(&reader)?;
-        let is_full = disk.is_above(LEFTOVERS_ABOVE) || policy.disk_above.is_some_and(|percent| disk.is_above(percent));
-        Ok((disk, if is_due || is_full { reader.last_used()? } else { Vec::new() }))
-    };
-    let ((disk, mut candidates), now) = (tokio::task::spawn_blocking(read).await??, SystemTime::now());
+    let mut candidates = spawn_blocking(move || reader.last_used()).await??;
+    let now = SystemTime::now();
     candidates.retain(|image| policy.removes(image, disk, now));
     if candidates.is_empty() {
         return Ok(());
@@ -105,7 +152,7 @@ pub(crate) async fn clean(policy: Policy, store: &Arc<Store>, images: &Images, i
     let needed = images.used_by_swarm(&candidates).await?;
     // A user may have tagged or pulled one of them while a manager was asked.
     let reader = Arc::clone(store);
-    let current = tokio::task::spawn_blocking(move || reader.last_used()).await??;
+    let current = spawn_blocking(move || reader.last_used()).await??;
     candidates.retain(|image| !needed.contains(&image.id) && current.contains(image));
     for id in select(policy, disk, candidates, now) {
         match images.remove(&id, true).await {
@@ -169,6 +216,16 @@ mod tests {
             let policy = Policy { unused_for: unused.map(hours), disk_above: above, leftovers_after: None };
             assert_eq!(removed(policy, used, false, &images), expected, "{policy:?} {used}");
         }
+    }
+
+    #[test]
+    fn clean_ups_are_frequent_while_space_is_needed_and_after_a_failure() {
+        let policy = Policy { leftovers_after: Some(LEFTOVERS_AFTER), ..Policy::default() };
+        let disk = |used, is_under_pressure| DiskSpace { size: 100, used, is_under_pressure };
+        assert_eq!(policy.interval(disk(50, false), false), INTERVAL);
+        assert_eq!(policy.interval(disk(50, false), true), SHORT_INTERVAL);
+        assert_eq!(policy.interval(disk(90, false), false), SHORT_INTERVAL);
+        assert_eq!(Policy::default().interval(disk(50, true), false), SHORT_INTERVAL);
     }
 
     #[test]

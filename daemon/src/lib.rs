@@ -11,7 +11,6 @@ pub mod backup;
 mod binary;
 pub mod config;
 mod data_dir;
-mod disk_pressure;
 pub mod doctor;
 mod followed_tags;
 pub mod halt;
@@ -181,8 +180,6 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     servers.spawn(stop.clone().run_until_cancelled_owned(history));
     servers.spawn(skep_api::follow_cluster(swarm, events));
     servers.spawn(stop.clone().run_until_cancelled_owned(followed_tags::run(Arc::clone(&node), images.clone())));
-    let pressure = disk_pressure::run(node.config().images, Arc::clone(node.images()), images.clone());
-    servers.spawn(stop.clone().run_until_cancelled_owned(pressure));
     let cleaner = image_cleaner::run(node.config().images, Arc::clone(node.images()), images);
     servers.spawn(stop.clone().run_until_cancelled_owned(cleaner));
     servers.spawn(log_cleaner::run(engine.runtime().kept_logs(), node.config().kept_logs, stop.clone()));

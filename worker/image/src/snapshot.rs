@@ -3,6 +3,7 @@
 //! A build uses a [`Workspace`] of the store. The layers that it needs are kept as long as the workspace exists, and
 //! its temporary files are removed with it. Existing layers are never changed.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -61,6 +62,8 @@ pub struct Workspace {
     staging: Mutex<Staging>,
     /// Whether the request of this workspace has ended.
     cancelled: AtomicBool,
+    /// Shared locks on the cache directories that its steps have used, so that they stay for the later steps.
+    pub(crate) cache_mounts: Mutex<BTreeMap<PathBuf, fs::File>>,
 }
 
 /// Cancels the work in a workspace when it is dropped, unless [`CancelOnDrop::disarm`] was called.
@@ -106,7 +109,12 @@ impl Write for Cancellable<'_> {
 impl Store {
     /// A new workspace.
     pub fn workspace(&self) -> Result<Workspace> {
-        Ok(Workspace { store: self.clone(), staging: Mutex::new(self.stage()?), cancelled: AtomicBool::default() })
+        Ok(Workspace {
+            store: self.clone(),
+            staging: Mutex::new(self.stage()?),
+            cancelled: AtomicBool::default(),
+            cache_mounts: Mutex::default(),
+        })
     }
 
     /// Writes all staged files to disk. Call it before they get their names in the store: a layer or blob that exists

@@ -162,8 +162,42 @@ pub fn mount_image(image: &File, target: &Path) -> io::Result<()> {
 /// # Errors
 /// The disk fails.
 pub fn grow_to_image(target: &Path) -> io::Result<()> {
-    let (_, info) = Arguments::ZERO.with(0, 1_u64.to_ne_bytes()).call(target, DEVICE_INFO)?;
-    let device = CStr::from_bytes_until_nul(&info.0[3072..]).map_err(io::Error::other)?;
-    Arguments::ZERO.call(Path::new(OsStr::from_bytes(device.to_bytes())), LOOP_SET_CAPACITY)?;
+    refresh_device_size(target)?;
     Arguments::ZERO.with(8, "max").call(target, RESIZE).map(drop)
+}
+
+/// Shrinks a mounted file system, and then its image. The kernel moves the data that is beyond the new end.
+///
+/// The image is cut only when the new size of the file system is on disk. So a crash leaves at worst an image with an
+/// unused end, which the next call removes.
+///
+/// # Errors
+/// The data does not fit, the kernel has not released the space of deleted files yet, or the disk fails.
+pub fn shrink_image(image: &File, target: &Path, bytes: u64) -> io::Result<()> {
+    let root = File::open(target)?;
+    Arguments::ZERO.with(8, bytes.to_string()).call_on(&root, RESIZE)?;
+    rustix::fs::syncfs(&root)?;
+    image.sync_all()?;
+    image.set_len(bytes)?;
+    image.sync_all()?;
+    refresh_device_size(target)
+}
+
+/// How much of its device a mounted file system has assigned to data or to metadata. Neither can use the other's part.
+///
+/// # Errors
+/// The path is not on btrfs.
+pub fn allocated_bytes(target: &Path) -> io::Result<u64> {
+    Ok(device_info(target)?.number(24))
+}
+
+fn device_info(target: &Path) -> io::Result<Arguments> {
+    Ok(Arguments::ZERO.with(0, 1_u64.to_ne_bytes()).call(target, DEVICE_INFO)?.1)
+}
+
+/// Gives the loop device of a mounted file system the size of its image.
+fn refresh_device_size(target: &Path) -> io::Result<()> {
+    let info = device_info(target)?;
+    let device = CStr::from_bytes_until_nul(&info.0[3072..]).map_err(io::Error::other)?;
+    Arguments::ZERO.call(Path::new(OsStr::from_bytes(device.to_bytes())), LOOP_SET_CAPACITY).map(drop)
 }

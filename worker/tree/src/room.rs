@@ -64,9 +64,14 @@ impl DiskUsage {
         Ok(Self::from(&statvfs(path)?))
     }
 
+    /// Whether few bytes are free.
+    pub fn is_short_of_bytes(&self) -> bool {
+        Threshold::PRESSURE_BYTES.is_crossed(self.bytes)
+    }
+
     /// Whether few bytes or few inodes are free.
     pub fn is_under_pressure(&self) -> bool {
-        Threshold::PRESSURE_BYTES.is_crossed(self.bytes) || Threshold::PRESSURE_INODES.is_crossed(self.inodes)
+        self.is_short_of_bytes() || Threshold::PRESSURE_INODES.is_crossed(self.inodes)
     }
 
     /// Refuses to write `bytes` if that would use the reserve.

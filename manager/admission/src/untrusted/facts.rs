@@ -1,15 +1,16 @@
 //! Validates the facts of a node. What is wrong is left out or cut, and never refused: facts travel with heartbeats.
 
 use skep_common::text;
+use skep_domain::facts::subject;
+use skep_domain::volumes::moves::{MAX_MOVES, MAX_VOLUMES};
+use skep_proto::formats::DISK_CONSUMERS;
 use skep_proto::id::{NodeId, ServiceId, TaskId, is_container_id};
 use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{
-    BackupFault, CertificateFault, ClockFault, DiskConsumer, DiskConsumerKind, DiskFault, DiskState, FirewallFault, FloatingReport, ImageAnswer,
-    ImageFault, LimitFault, LostWrites, MemoryFault, MoveFacts, MoveReport, NetworkFault, NodeFacts, NodeFault,
-    OverlayFault, RequestFault, RouterFault, StandbyFacts, StandbyReport,
+    BackupFault, CertificateFault, ClockFault, DiskConsumer, DiskConsumerKind, DiskFault, DiskState, FirewallFault,
+    FloatingReport, ImageAnswer, ImageFault, LimitFault, LostWrites, MemoryFault, MoveFacts, MoveReport, NetworkFault,
+    NodeFacts, NodeFault, OverlayFault, RequestFault, RouterFault, StandbyFacts, StandbyReport,
 };
-use skep_domain::volumes::moves::{MAX_MOVES, MAX_VOLUMES};
-use skep_domain::facts::subject;
 
 use super::checked::{MAX_NAME_CHARS, Reporter, error_status};
 use super::volumes::past;
@@ -132,7 +133,8 @@ fn checked_fault(kind: Kind, source: &Reporter<'_>) -> Option<Kind> {
         Kind::Disk(DiskFault { volume, state, inodes, free, total, error, consumers }) => {
             DiskState::try_from(state).ok()?;
             let (volume, free, error) = (volume_name(volume)?, free.min(total), message(error));
-            let most = if volume.is_empty() { MAX_DISK_CONSUMERS } else { 0 };
+            let is_storable = source.state.cluster().is_none_or(|cluster| cluster.wire_version >= DISK_CONSUMERS);
+            let most = if volume.is_empty() && is_storable { MAX_DISK_CONSUMERS } else { 0 };
             let consumers = consumers.into_iter().take(most).filter(|consumer| is_own_consumer(consumer, source));
             Kind::Disk(DiskFault { volume, state, inodes, free, total, error, consumers: consumers.collect() })
         }
@@ -162,11 +164,13 @@ fn checked_fault(kind: Kind, source: &Reporter<'_>) -> Option<Kind> {
         // One such report alone causes only a condition: see `facts::are_credible`.
         Kind::Requests(RequestFault { service_id, task_id, status, unnoticed_seconds, only_writes }) => {
             let state = source.state;
-            let is_routed =
-                state.service(ServiceId::new(&service_id)).is_some_and(|service| state.settings(&service).http.is_some());
-            let is_own =
-                task_id.is_empty() || state.task(TaskId::new(&task_id)).is_some_and(|task| task.service_id == service_id);
-            let is_router = state.node(source.node_id).is_some_and(|node| skep_domain::routing::runs_router(state, &node));
+            let is_routed = state
+                .service(ServiceId::new(&service_id))
+                .is_some_and(|service| state.settings(&service).http.is_some());
+            let is_own = task_id.is_empty()
+                || state.task(TaskId::new(&task_id)).is_some_and(|task| task.service_id == service_id);
+            let is_router =
+                state.node(source.node_id).is_some_and(|node| skep_domain::routing::runs_router(state, &node));
             let (status, unnoticed_seconds) = (error_status(status), unnoticed_seconds.min(MAX_UNNOTICED_SECONDS));
             let fault = RequestFault { service_id, task_id, status, unnoticed_seconds, only_writes };
             (is_routed && is_own && is_router).then_some(Kind::Requests(fault))?
@@ -202,7 +206,9 @@ fn is_own_container(task_id: &str, container_id: &str, source: &Reporter<'_>) ->
 fn is_own_consumer(consumer: &DiskConsumer, source: &Reporter<'_>) -> bool {
     let DiskConsumer { kind, name, task_id, used: _, growth: _, partial: _ } = consumer;
     match DiskConsumerKind::try_from(*kind) {
-        Ok(DiskConsumerKind::Volume) => task_id.is_empty() && !name.is_empty() && volume_name(name.clone()).is_some(),
+        Ok(DiskConsumerKind::Volume | DiskConsumerKind::StandbyCopy | DiskConsumerKind::RetainedCopy) => {
+            task_id.is_empty() && !name.is_empty() && volume_name(name.clone()).is_some()
+        }
         Ok(DiskConsumerKind::WritableLayer | DiskConsumerKind::Logs) => is_own_container(task_id, name, source),
         Err(_) => false,
     }

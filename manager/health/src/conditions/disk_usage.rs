@@ -13,8 +13,22 @@ use super::subjects;
 pub(super) fn consumers(state: &State, node: &Node, disk: &DiskFault) -> Vec<Finding> {
     let describe = |consumer: &DiskConsumer| {
         let usage = usage(consumer, node, disk.inodes);
+        let name = &consumer.name;
         match consumer.kind() {
-            DiskConsumerKind::Volume => Some(of_volume(state, &consumer.name, &usage)),
+            DiskConsumerKind::Volume => {
+                let hint = format!(
+                    "delete files in the volume, or move it to a node with more space: skep volume move {name} NODE"
+                );
+                Some(of_volume(state, name, "volume", &usage).hint(hint))
+            }
+            DiskConsumerKind::StandbyCopy => {
+                let hint = format!("delete files in the volume, or add disk space to {}", node.name());
+                Some(of_volume(state, name, "the standby copy of volume", &usage).hint(hint))
+            }
+            DiskConsumerKind::RetainedCopy => {
+                let hint = "the node removes it after a day, unless it may be the last copy of the data";
+                Some(of_volume(state, name, "the retained copy of volume", &usage).hint(hint))
+            }
             DiskConsumerKind::WritableLayer => of_container(state, node, consumer, &usage, "writable layer"),
             DiskConsumerKind::Logs => of_container(state, node, consumer, &usage, "log"),
         }
@@ -33,11 +47,10 @@ fn usage(consumer: &DiskConsumer, node: &Node, counts_inodes: bool) -> String {
     }
 }
 
-fn of_volume(state: &State, name: &str, usage: &str) -> Finding {
+fn of_volume(state: &State, name: &str, what: &str, usage: &str) -> Finding {
     let subject = subjects::volume(state, name);
     let stack = if subject.stack.is_empty() { String::new() } else { format!(" of stack {}", subject.stack) };
-    Finding::new(&subject, ConditionKind::DiskUsage, format!("volume {name}{stack} {usage}"))
-        .hint(format!("delete files in the volume, or move it to a node with more space: skep volume move {name} NODE"))
+    Finding::new(&subject, ConditionKind::DiskUsage, format!("{what} {name}{stack} {usage}"))
 }
 
 /// `None`: the task or its service was removed.
@@ -45,7 +58,8 @@ fn of_container(state: &State, node: &Node, consumer: &DiskConsumer, usage: &str
     if consumer.task_id.is_empty() {
         let container = format!("{:.12}", consumer.name);
         let message = format!("the {part} of container {container} {usage}");
-        let hint = format!("if you don't need the container, remove it on {}: skep rm --force {container}", node.name());
+        let hint =
+            format!("if you don't need the container, remove it on {}: skep rm --force {container}", node.name());
         return Some(Finding::new(&subjects::node(node), ConditionKind::DiskUsage, message).hint(hint));
     }
     let task = state.task(TaskId::new(&consumer.task_id))?;

@@ -173,7 +173,10 @@ impl Bucket {
         }
         let message = element(&text, "Message").unwrap_or_default();
         let is_temporary = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
-        Err((io::Error::other(format!("{what}: {status} {code} {message}").trim_end().to_owned()), is_temporary))
+        // Ceph answers `QuotaExceeded`, and MinIO `XMinioAdminBucketQuotaExceeded`.
+        let is_full = status == StatusCode::INSUFFICIENT_STORAGE || code.ends_with("QuotaExceeded");
+        let kind = if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
+        Err((io::Error::new(kind, format!("{what}: {status} {code} {message}").trim_end()), is_temporary))
     }
 }
 

@@ -1,7 +1,8 @@
 //! Removes the data of backups that have made no snapshot, because they failed, were cancelled or were killed.
 //!
-//! Each backup ends with this, so it also removes what an earlier one could not. That happens at the end, because a
-//! backup continues with the data that an interrupted one has added to the index.
+//! A backup continues with the data that an interrupted one has added to the index, so the clean-up comes at its end.
+//! After a failure, a bucket keeps that data unless it is full: otherwise a large first backup over an unreliable link
+//! would never finish. A directory is cleaned at once, because the node may need the space.
 
 use std::collections::HashSet;
 use std::io;
@@ -21,8 +22,12 @@ impl Repository {
     /// Called after [`Repository::back_up`], or after the step before it that has failed. Errors are only logged: the
     /// next backup tries again.
     pub(crate) fn clean_up(&self, has_failed: bool, shutdown: &CancellationToken) {
+        let is_full = self.backend.check().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        if has_failed && !is_full && !self.backend.store.is_local() {
+            return;
+        }
         let context = &self.backend.context;
-        let has_unused_data = has_failed && context.summary().added > 0;
+        let has_unused_data = has_failed && (is_full || context.summary().added > 0);
         // The user may have cancelled the backup because the repository does not answer.
         if shutdown.is_cancelled() || (context.stop.is_cancelled() && !has_unused_data) {
             return;

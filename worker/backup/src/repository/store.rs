@@ -91,6 +91,10 @@ pub(super) trait FileStore: Send + Sync {
     fn partial_packs(&self) -> io::Result<Vec<String>> {
         Ok(Vec::new())
     }
+    /// Whether the files are in a file system of this machine.
+    fn is_local(&self) -> bool {
+        false
+    }
 }
 
 /// A repository in a directory of this machine.
@@ -126,6 +130,10 @@ impl Directory {
 }
 
 impl FileStore for Directory {
+    fn is_local(&self) -> bool {
+        true
+    }
+
     fn read(&self, path: &str) -> io::Result<Option<Vec<u8>>> {
         self.with_deadline("read", path, |path| match read_file(path, MAX_FILE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -148,7 +156,7 @@ impl FileStore for Directory {
             create_directory(parent)?;
             // The temporary file is new and has a random name, so it is never a link or a pipe of somebody else.
             let mut file = tempfile::NamedTempFile::with_prefix_in(PARTIAL_PREFIX, parent)?;
-            // The node's own state may be on the same disk. The other files are small, and the removal of data needs them.
+            // The node's state may be on the same disk. The other files are small, and the removal of data needs them.
             if is_pack {
                 skep_tree::check_room(file.as_file(), content.len() as u64)?;
             }

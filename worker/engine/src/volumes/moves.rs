@@ -445,6 +445,17 @@ impl Volumes {
         names::check("volume", name).is_ok() && self.0.dir.join(RETAINED).join(name).join(CONTENT).exists()
     }
 
+    /// The content of each retained copy, by the name of its volume.
+    pub fn retained_directories(&self) -> BTreeMap<String, PathBuf> {
+        let copies = entries(&self.0.dir.join(RETAINED)).into_iter().filter(|(name, _)| self.has_retained_copy(name));
+        copies.map(|(name, directory)| (name, directory.join(CONTENT))).collect()
+    }
+
+    /// Whether a move to this node has begun its copy.
+    pub(super) fn has_incoming(&self) -> bool {
+        entries(&self.0.dir.join(INCOMING)).iter().any(|(name, _)| !name.starts_with(DISCARDED))
+    }
+
     fn incoming(&self, name: &str) -> PathBuf {
         self.0.dir.join(INCOMING).join(name)
     }

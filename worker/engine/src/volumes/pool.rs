@@ -1,7 +1,8 @@
 //! The directory on btrfs in which a node has its subvolumes. All calls block.
 //!
 //! If the data directory has another file system, the pool is a mounted image. All blocks of that are allocated, so a
-//! full disk never fails a write of btrfs. It grows before it is full, and is removed when it is empty.
+//! full disk never fails a write of btrfs. It grows before it is full, returns unused space while the disk is under
+//! pressure, and is removed when it is empty.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,6 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::mount::{UnmountFlags, unmount};
 use skep_runtime::btrfs;
+use skep_tree::{DiskUsage, Supply};
 use tokio::sync::watch;
 
 use super::moves::create_private;
@@ -27,6 +29,10 @@ const FIRST_BYTES: u64 = 128 << 20;
 const HEADROOM_BYTES: u64 = 2 << 30;
 /// An image grows by multiples of this.
 const STEP_BYTES: u64 = 32 << 20;
+/// An image shrinks by this much at a time. It can't grow meanwhile, so each step must be short.
+const SHRINK_BYTES: u64 = 512 << 20;
+/// Shrinking leaves this much unallocated. Without it, btrfs can run out of space for metadata while data has room.
+const UNALLOCATED_BYTES: u64 = 1 << 30;
 /// With less free space, sent snapshots are removed, and no new ones are taken.
 const SHORTAGE_BYTES: u64 = 64 << 20;
 /// How long the kernel may take to release an image after its last mount.
@@ -119,9 +125,9 @@ impl SubvolumePool {
         let (image, inner) = (File::options().write(true).open(&self.image)?, statvfs(&self.root)?);
         let (total, free) = (inner.f_blocks * inner.f_frsize, inner.f_bavail * inner.f_frsize);
         let (spare, metadata) = (skep_tree::spare_bytes(&image).unwrap_or(0), image.metadata()?);
-        let headroom = HEADROOM_BYTES.max(total.saturating_sub(free) / 4).min((spare + free).saturating_sub(bytes) / 2);
+        let headroom = full_headroom(total.saturating_sub(free)).min((spare + free).saturating_sub(bytes) / 2);
         let missing = bytes.saturating_add(headroom).saturating_sub(free);
-        // Space for a part of a copy would be of no use, and the image can't shrink.
+        // Space for a part of a copy would be of no use.
         let growth = if missing <= spare { missing / STEP_BYTES * STEP_BYTES } else { 0 };
         // `fstrim` makes holes.
         if growth > 0 || metadata.blocks() * 512 < metadata.len() {
@@ -130,6 +136,23 @@ impl SubvolumePool {
             btrfs::grow_to_image(&self.root)?;
         }
         Ok(())
+    }
+
+    /// Returns one step of unused space to the disk, if that is under pressure. Holes would be simpler, but then a full
+    /// disk could fail a write of btrfs.
+    pub(super) fn shrink(&self) -> io::Result<()> {
+        let _resizing = self.growth.lock();
+        if !*self.exists.borrow() || !self.image.exists() || !DiskUsage::of(&self.image)?.is_short_of_bytes() {
+            return Ok(());
+        }
+        let image = File::options().write(true).open(&self.image)?;
+        // If somebody has unmounted the image, the call would resize the file system of the data directory.
+        if fs::metadata(&self.root)?.dev() == image.metadata()?.dev() {
+            return Err(io::Error::other("its image is not mounted"));
+        }
+        let (inner, allocated) = (DiskUsage::of(&self.root)?.bytes, btrfs::allocated_bytes(&self.root)?);
+        let Some(size) = smaller_size(image.metadata()?.len(), inner, allocated) else { return Ok(()) };
+        btrfs::shrink_image(&image, &self.root, size)
     }
 
     pub(super) fn is_short_of_space(&self) -> bool {
@@ -149,6 +172,18 @@ impl SubvolumePool {
         }
         Ok(())
     }
+}
+
+/// The free space of an image with this much content, if the disk has room.
+fn full_headroom(used: u64) -> u64 {
+    HEADROOM_BYTES.max(used / 4)
+}
+
+/// The size of an image after one step of shrinking. `inner`: its file system. `None`: it would lose its headroom.
+fn smaller_size(image_bytes: u64, inner: Supply, allocated: u64) -> Option<u64> {
+    let used = inner.total.saturating_sub(inner.free);
+    let smallest = (used + full_headroom(used)).max(allocated + UNALLOCATED_BYTES);
+    image_bytes.checked_sub(SHRINK_BYTES).filter(|size| *size >= smallest)
 }
 
 /// Unmounts the pool of the engine with this data directory, while no daemon and no container runs.
@@ -177,4 +212,23 @@ fn format(path: &Path) -> io::Result<()> {
         return Err(io::Error::other(format!("mkfs.btrfs: {}", String::from_utf8_lossy(&output.stderr).trim())));
     }
     image.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_shrinks_in_steps_and_keeps_its_headroom() {
+        let smaller = |image: u64, total: u64, used: u64| {
+            let inner = Supply { free: (total - used) << 20, total: total << 20 };
+            smaller_size(image << 20, inner, used << 20).map(|size| size >> 20)
+        };
+        assert_eq!(smaller(10_240, 10_240, 100), Some(9728));
+        assert_eq!(smaller(2560, 2560, 100), None);
+        assert_eq!(smaller(128, 128, 10), None);
+        assert_eq!(smaller(50_000, 50_000, 40_000), None, "a quarter of the content stays free");
+        assert_eq!(smaller(3072, 2560, 100), Some(2560), "a crash has left the end of the image");
+        assert_eq!(smaller_size(10 << 30, Supply { free: 9 << 30, total: 10 << 30 }, 9 << 30), None, "it is allocated");
+    }
 }

@@ -4,7 +4,7 @@
 //! Their names in the pool are `STANDBY.ROLE.NUMBER`. A standby also has the directory `.standby/STANDBY`, with marks.
 //! When a copy ends, its last snapshot becomes the retained content of its volumes. A promotion adopts that.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -262,6 +262,23 @@ impl Volumes {
     /// What this node stores for the standby copy with an id of the managers.
     pub fn standby(&self, id: &str) -> StandbyStore {
         StandbyStore { volumes: self.clone(), id: id.to_owned() }
+    }
+
+    /// The content of each standby copy on this node, by the name of its volume: the last complete pass, or else the
+    /// pass that is running.
+    pub fn standby_directories(&self) -> BTreeMap<String, PathBuf> {
+        let snapshots = self.0.pool.list().unwrap_or_default();
+        let mut found = BTreeMap::new();
+        for wanted in [TEMPORARY, COMPLETE] {
+            let with_role = snapshots.iter().filter(|name| parse(name).is_some_and(|(_, role, _)| role == wanted));
+            for (volume, directory) in with_role.flat_map(|snapshot| entries(&self.0.pool.path(snapshot))) {
+                // The primary has temporary snapshots, too. They share the blocks of the volume.
+                if wanted == COMPLETE || !self.is_present(&volume) {
+                    found.insert(volume, directory.join(CONTENT));
+                }
+            }
+        }
+        found
     }
 
     /// Ends all other standby copies from and to this node.

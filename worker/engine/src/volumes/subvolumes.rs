@@ -41,7 +41,7 @@ impl Volumes {
         }
     }
 
-    /// Keeps space free in the pool, until the future is dropped.
+    /// Keeps enough space free in the pool, but not too much, until the future is dropped.
     pub(crate) async fn maintain_pool(&self) {
         let mut exists = self.0.pool.exists.subscribe();
         while exists.wait_for(|exists| *exists).await.is_ok() {
@@ -52,7 +52,9 @@ impl Volumes {
                 if this.0.pool.is_short_of_space() {
                     this.remove_sent_snapshots()?;
                 }
-                this.0.pool.remove_if_empty()
+                this.0.pool.remove_if_empty()?;
+                // A move makes room for its whole copy in advance.
+                if this.has_incoming() { Ok(()) } else { this.0.pool.shrink() }
             };
             if let Ok(Err(error)) = spawn_blocking(maintain).await {
                 tracing::debug!(%error, "space of the subvolumes can't be freed");

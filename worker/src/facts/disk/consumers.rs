@@ -18,7 +18,7 @@ pub(super) enum Unit {
     Inodes,
 }
 
-/// A volume, or the writable layer or the logs of a container. The fields are those of [`DiskConsumer`].
+/// A volume, a copy of one, or the writable layer or the logs of a container. The fields are those of [`DiskConsumer`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ConsumerId {
     pub(super) kind: DiskConsumerKind,

@@ -1,4 +1,4 @@
-//! Measures the volumes, writable layers and logs of a node, only while its disk is under pressure.
+//! Measures the volumes, their copies, writable layers and logs of a node, only while its disk is under pressure.
 //!
 //! A scan reads directories while the containers go on writing, so it works on every file system and is approximate.
 //! Blocks that several files share count for each of them, and deleted files that are still open do not count.
@@ -104,13 +104,20 @@ fn directories(engine: &Engine, unit: Unit) -> Vec<(ConsumerId, PathBuf)> {
     let device = |path: &Path| rustix::fs::stat(path).ok().map(|stat| stat.st_dev);
     let data_device = device(runtime.state_dir());
     // A volume with options is stored elsewhere, for example on a file server.
-    for volume in volumes.list().iter().filter(|volume| volume.options.is_empty()) {
-        let path = volumes.mountpoint(&volume.name);
-        // A volume in the btrfs image for standby copies takes bytes of the disk, but no inodes.
-        let place = if unit == Unit::Inodes { path.as_path() } else { volumes.directory() };
-        if device(place) == data_device {
-            let id = ConsumerId { kind: DiskConsumerKind::Volume, name: volume.name.clone(), task_id: String::new() };
-            found.push((id, path));
+    let local = volumes.list().into_iter().filter(|volume| volume.options.is_empty());
+    let local = local.map(|volume| (volume.name.clone(), volumes.mountpoint(&volume.name))).collect();
+    let by_kind = [
+        (DiskConsumerKind::Volume, local),
+        (DiskConsumerKind::StandbyCopy, volumes.standby_directories()),
+        (DiskConsumerKind::RetainedCopy, volumes.retained_directories()),
+    ];
+    for (kind, directories) in by_kind {
+        for (name, path) in directories {
+            // A directory in the btrfs image for standby copies takes bytes of the disk, but no inodes.
+            let place = if unit == Unit::Inodes { path.as_path() } else { volumes.directory() };
+            if device(place) == data_device {
+                found.push((ConsumerId { kind, name, task_id: String::new() }, path));
+            }
         }
     }
     found
