@@ -11,9 +11,9 @@ use clap::{ColorChoice, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 #[cfg(target_os = "linux")]
 use crate::flags::daemon::DaemonFlags;
+use crate::node_flags::NodeArgs;
 use crate::ui::{help, missing, output, style};
 use crate::{commands, platform};
-use crate::node_flags::NodeArgs;
 
 /// Exit code for an invalid command line, the same as Docker's.
 const USAGE_ERROR: u8 = 125;

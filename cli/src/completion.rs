@@ -13,8 +13,8 @@ use skep_client::{Client, Filters};
 use skep_compose::NAMESPACE_LABEL;
 
 use crate::command_line;
-use crate::ui::output;
 use crate::node_flags::NodeArgs;
+use crate::ui::output;
 
 /// The script sets this variable to the name of its shell.
 const VARIABLE: &str = "SKEP_COMPLETE";

@@ -12,15 +12,15 @@ mod contexts;
 mod credentials;
 mod flags;
 mod installer;
+mod node_flags;
 mod platform;
 #[cfg(all(test, target_os = "linux"))]
 mod reference;
 mod ui;
 mod user_config;
-mod node_flags;
 
-use std::process::ExitCode;
 use std::ffi::OsString;
+use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
 use skep_client::Client;

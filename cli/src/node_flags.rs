@@ -1,10 +1,10 @@
 //! The flags that select the node to which a command goes.
 
-use std::path::PathBuf;
 use std::ffi::OsString;
+use std::path::PathBuf;
 
-use skep_client::{Certificates, NodeAddress};
 use anyhow::Result;
+use skep_client::{Certificates, NodeAddress};
 
 use crate::contexts;
 use crate::user_config;

@@ -20,8 +20,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{Error, Result};
 use crate::error::ConnectError;
+use crate::{Error, Result};
 
 /// Default address of the node.
 pub const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";

@@ -1,14 +1,13 @@
 //! The errors of a request.
 
-use std::path::PathBuf;
 use std::io;
+use std::path::PathBuf;
 
 use http::StatusCode;
 use skep_common::Hinted;
 use skep_common::phrases::OUT_OF_SEQUENCE;
-use tokio_rustls::rustls::pki_types::{InvalidDnsNameError, pem};
 use tokio_rustls::rustls;
-
+use tokio_rustls::rustls::pki_types::{InvalidDnsNameError, pem};
 
 /// The result of a request.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

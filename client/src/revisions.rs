@@ -6,9 +6,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::json;
 use skep_common::labels::REPLICAS;
 use skep_model::docker::ServiceSpec;
+use skep_model::revision::{StackAction, StackChange, StackObjectKind};
 use skep_model::service::{Revision, Service};
 use skep_model::stack::StackDetails;
-use skep_model::revision::{StackAction, StackChange, StackObjectKind};
 
 use crate::difference::{Difference, differences};
 use crate::services::{ContainerSpecExt as _, ServiceSpecExt as _};

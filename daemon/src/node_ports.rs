@@ -26,4 +26,3 @@ pub(crate) fn advice_for_manager(address: &str, data_path: u16, own: Option<IpAd
     let commands = of(listen, data_path, own).commands();
     format!("open the ports between nodes on that machine, and in the firewall of its cloud; {commands}")
 }
-

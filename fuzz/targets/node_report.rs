@@ -11,10 +11,10 @@ use std::collections::BTreeSet;
 use fixtures::{Stepper, spec};
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
-use skep_plan::untrusted::{self, Reporter, Untrusted};
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
+use skep_admission::untrusted::{Reporter, Untrusted, self};
 
 const HOSTILE: &NodeId = NodeId::new("node0");
 const OTHER: &NodeId = NodeId::new("node1");

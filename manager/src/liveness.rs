@@ -7,11 +7,11 @@ use std::time::Instant;
 
 use imbl::OrdMap;
 use parking_lot::Mutex;
+use skep_domain::round::inputs::{Heartbeat, Inputs, LeaderTime};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{DownCause, Node, NodeBeat, NodeState, PortAnswer};
 use skep_state::Pair;
 use tokio::sync::watch;
-use skep_domain::round::inputs::{Heartbeat, Inputs, LeaderTime};
 
 /// See [`Liveness::is_overloaded`].
 const OVERLOAD_NODES: usize = 100;

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skep_admission::validate;
 use skep_plan::cluster::wire_version;
 use skep_proto::id::NodeId;
 use skep_proto::v1::{
@@ -13,7 +14,6 @@ use skep_proto::v1::{
     RelayResponse, ReportImageRequest, ReportImageResponse, TaskLogsRequest, WantImageRequest, peers_server,
 };
 use tonic::{Request, Response, Status};
-use skep_admission::validate;
 
 use crate::control::{Control, invalid, now, raft_error, store_error};
 use crate::dispatch::Dispatcher;

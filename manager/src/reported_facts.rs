@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prost::Message as _;
+use skep_domain::facts;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::NodeFacts;
 use skep_state::State;
-use skep_domain::facts;
 
 use crate::node_quota::{self, Quotas};
 

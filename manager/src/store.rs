@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use prost::Message;
+use skep_admission::access::audit;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Command, CommandReply, ObjectKind, Refusal, RefusalReason, action};
 use skep_state::{Change, CommandBatch, State};
 use tokio::sync::{broadcast, watch};
-use skep_admission::access::audit;
 
 use crate::{outdated, raft};
 

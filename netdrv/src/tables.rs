@@ -50,7 +50,7 @@ fn read_table(socket: &mut nft::Socket, table: &TableId) -> nft::Result<(Observe
         observed.chains.entry(rule.chain.clone()).or_default().push(tag.to_owned());
     }
     for set in &content.sets {
-        // The keys that rules add are no part of the plan.
+        // Only 1865e963 created dynamic sets. The keys that its rules have added are no part of the plan.
         let mut elements = if set.dynamic { Vec::new() } else { socket.elements(table, &set.name)? };
         // `goto` is the only verdict that Skep writes into maps.
         elements.retain(|(_, value)| matches!(value, Value::None | Value::Bytes(_) | Value::Verdict(Verdict::Goto(_))));

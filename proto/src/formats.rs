@@ -4,7 +4,10 @@
 ///
 /// A manager that does not know a field drops it. So a field of a replicated object is used only when all managers know
 /// it: when [`Cluster::wire_version`](crate::v1::Cluster) is at least the version that introduced the field.
-pub const WIRE: u32 = 6;
+pub const WIRE: u32 = 7;
+
+/// The wire version from which the report of a disk names the consumers of its space.
+pub const DISK_CONSUMERS: u32 = 7;
 
 /// The oldest wire version that Skep works with.
 pub const OLDEST_WIRE: u32 = 6;

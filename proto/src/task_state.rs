@@ -94,7 +94,9 @@ impl Task {
 
     /// Why a running task can't be verified, unless that reason has ended.
     pub fn active_failure_reason(&self) -> Option<&FailureReason> {
-        self.failure_reason.as_deref().filter(|failure_reason| !failure_reason.has_ended && self.observed() == TaskState::Running)
+        self.failure_reason
+            .as_deref()
+            .filter(|failure_reason| !failure_reason.has_ended && self.observed() == TaskState::Running)
     }
 
     /// Whether the task runs, and something shows that it does not do its work.

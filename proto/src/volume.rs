@@ -5,7 +5,7 @@ use std::path::Path;
 use skep_common::labels::{Failover, Labels, VOLUME_SHARED, VOLUME_STANDBY};
 
 use crate::v1::{
-    ContainerSpec, LocalVolume, Mount, MountType, MovePhase, NodeVolumes, Volume, VolumeKind, DataVersion,
+    ContainerSpec, DataVersion, LocalVolume, Mount, MountType, MovePhase, NodeVolumes, Volume, VolumeKind,
 };
 
 /// The volume driver that each node has.

@@ -100,7 +100,11 @@ impl Site {
     /// The tasks with the best traffic state, for a process that knows no traffic states.
     pub(crate) fn best_tasks(&self) -> BTreeMap<String, SocketAddr> {
         let best = self.tasks.keys().map(|id| self.traffic_state(id)).min();
-        self.tasks.iter().filter(|(id, _)| Some(self.traffic_state(id)) == best).map(|(id, at)| (id.clone(), *at)).collect()
+        self.tasks
+            .iter()
+            .filter(|(id, _)| Some(self.traffic_state(id)) == best)
+            .map(|(id, at)| (id.clone(), *at))
+            .collect()
     }
 }
 

@@ -20,11 +20,11 @@ mod live;
 mod login;
 mod logs;
 mod metrics;
+mod need;
+mod queries;
 mod screens;
 mod terminal;
 mod view;
-mod need;
-mod queries;
 
 use std::io;
 use std::sync::Arc;

@@ -21,11 +21,11 @@ use skep_model::service::Service;
 use crate::error::{Error, Result, optional, required};
 use crate::extract::Query;
 use crate::live::{message, until_lost};
+use crate::queries::services_of_stack;
 use crate::view::health::is_away;
 use crate::view::link::task_name;
 use crate::view::parts::sentence;
 use crate::view::range::Range;
-use crate::queries::services_of_stack;
 
 /// The earlier lines of each task, unless the user searches.
 const TAIL: u64 = 500;

@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use skep_model::service::Service;
-use skep_client::{Client, Filters};
 use skep_client::services::ServiceSpecExt as _;
+use skep_client::{Client, Filters};
+use skep_model::service::Service;
 
 use crate::error::Result;
 

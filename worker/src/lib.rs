@@ -42,6 +42,7 @@ mod boot;
 mod connector;
 mod facts;
 mod floating;
+mod floating_voter;
 pub mod images;
 mod leave;
 mod leftovers;
@@ -66,7 +67,6 @@ mod task_agent;
 mod transfer;
 mod translate;
 mod volumes;
-mod floating_voter;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -284,7 +284,11 @@ impl Worker {
         let background: [BoxFuture<'static, ()>; _] = [
             Box::pin(moves.run(assigned.subscribe(), worker.0.link.connected.subscribe())),
             Box::pin(volumes::report(worker.0.engine.volumes().clone(), worker.0.facts.clone())),
-            Box::pin(images::damage::watch(Arc::clone(&worker.0.images), worker.0.facts.clone(), worker.0.assigned.subscribe())),
+            Box::pin(images::damage::watch(
+                Arc::clone(&worker.0.images),
+                worker.0.facts.clone(),
+                worker.0.assigned.subscribe(),
+            )),
             Box::pin(configure_network),
             Box::pin(introduce),
             Box::pin(nodes),

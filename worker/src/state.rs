@@ -13,12 +13,12 @@ use tokio_util::task::TaskTracker;
 use crate::assignments::Assignments;
 use crate::connector::Connector;
 use crate::facts::Facts;
+use crate::floating_voter::Voter;
 use crate::images::Images;
 use crate::moves::Moves;
 use crate::peers::introductions::PeerSources;
 use crate::peers::removed_nodes::RemovedNodes;
 use crate::statuses::Statuses;
-use crate::floating_voter::Voter;
 
 pub(crate) struct WorkerState {
     pub(crate) connector: Arc<dyn Connector>,

@@ -1,7 +1,4 @@
 //! On which addresses of the nodes ports are published, and for which clients. These labels become fields of the ports.
-//!
-//! The name of [`ALLOW_ON`] starts with `skep.allow`, because managers of older versions refuse unknown labels with
-//! that prefix. With any other name they would publish the port on all addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

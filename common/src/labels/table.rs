@@ -151,7 +151,7 @@ table! {
     /// The stacks to which that socket is limited. Without this label, it is for all stacks.
     SOCKET_STACKS: Option<Names> = "skep.socket.stacks", on [Service, ServiceContainer], needs SOCKET;
     /// The containers get the node's binary at `/skep`, read-only. With `skep.socket`, a job can run Skep's commands
-    /// in any image.
+    /// in any image. The node removes a container's `/tmp` when its task ends.
     PROGRAM: bool = "skep.program", on [ServiceContainer], default false;
 
     /// Whether the containers are privileged. The node's setting `allow-services` has to include `privileged`.

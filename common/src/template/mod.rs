@@ -203,7 +203,8 @@ impl Template {
 
     /// For the headers of a table: the name of the field that each action outside of blocks prints.
     pub fn printed_fields(&self) -> Vec<&str> {
-        let printed = self.nodes.iter().filter_map(|node| if let Node::Print(pipeline) = node { Some(pipeline) } else { None });
+        let printed =
+            self.nodes.iter().filter_map(|node| if let Node::Print(pipeline) = node { Some(pipeline) } else { None });
         printed.map(|pipeline| first_field(pipeline).unwrap_or_default()).collect()
     }
 }

@@ -9,8 +9,8 @@ use skep_domain::tags::registry_host;
 use skep_proto::v1::{GrantKind, ServiceSpec};
 
 use crate::backends::ImageResolver;
-use crate::{ApiError, Swarm};
 use crate::protocol::registry_auth;
+use crate::{ApiError, Swarm};
 
 /// Completes and checks the specification in a request. `before`: the current one.
 pub(crate) async fn service(

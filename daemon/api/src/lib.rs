@@ -21,6 +21,7 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod admission;
 pub mod backends;
 mod build;
 mod containers;
@@ -38,11 +39,10 @@ mod serve;
 mod services;
 mod stacks;
 pub mod swarm;
+mod swarm_handle;
 mod system;
 mod tasks;
 mod volumes;
-mod admission;
-mod swarm_handle;
 
 pub use access::gate::Gate;
 pub use errors::ApiError;

@@ -29,16 +29,16 @@ use super::backends::OtherNodes;
 use super::forward;
 use crate::access::gate::Gate;
 use crate::protocol::caller::{Caller, ClientOrigin};
+use crate::protocol::connection::{Closable, ConnectionHandle};
 use crate::protocol::json::UnknownFields;
 use crate::protocol::lists::ListTurns;
 use crate::protocol::negotiate;
 use crate::protocol::request_line::{Escaping, MAX_BUFFERED};
+use crate::protocol::route::{Forwarding, Route};
+use crate::protocol::target::Target;
 use crate::routes::{self, Routes};
 use crate::system::unsupported;
 use crate::{ApiError, ApiVersion, MetricsState};
-use crate::protocol::connection::{Closable, ConnectionHandle};
-use crate::protocol::target::Target;
-use crate::protocol::route::{Forwarding, Route};
 
 /// How long running requests may continue when the daemon stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,8 +12,8 @@ use skep_proto::v1::{BackupPlanRequest, FindPortOwnersRequest, ImageNameChange, 
 use skep_registry::Distribution;
 use tokio_stream::wrappers::WatchStream;
 
-use crate::node::Node;
 use crate::member::in_process;
+use crate::node::Node;
 use skep_api::ApiError;
 use skep_api::backends::{
     BoxStream, Cluster, Control, EngineNode, Import, Init, Join, NodeConnection, OtherNodes, Refused, RepositoryUse,

@@ -15,8 +15,8 @@ use skep_proto::v1::{
 };
 use skep_registry::Distribution;
 
-use crate::node::Node;
 use crate::member::in_process;
+use crate::node::Node;
 
 /// How long a pull or a removal waits for the leader, if it can succeed without it. A prune waits once for each name.
 const OPTIONAL_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -21,8 +21,8 @@ use skep_state::State;
 use tokio::sync::watch;
 
 use super::requests::swarm_target;
-use crate::node::Node;
 use crate::member::in_process;
+use crate::node::Node;
 
 /// How long a quorum of managers may take to confirm that the state is current.
 const READ_DEADLINE: Duration = Duration::from_secs(10);

@@ -21,8 +21,8 @@ use skep_state::State;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
-use crate::node::Node;
 use crate::member::in_process;
+use crate::node::Node;
 
 /// A node reports its progress each second.
 const SILENCE: Duration = Duration::from_mins(2);

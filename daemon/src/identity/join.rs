@@ -19,8 +19,8 @@ use tonic::{Code, Status};
 
 use super::dial::{ConnectError, MAX_ANSWER, channel_over, connect};
 use super::{Clock, Error, Identity, clock, dial, tls};
-use crate::node_ports;
 use crate::addresses::VXLAN_PORT;
+use crate::node_ports;
 
 /// The deadline of the TCP connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);

@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use skep_manager::Manager;
 use skep_manager::backup::Backup;
+use skep_manager::control::InProcess;
 use skep_proto::v1::Action;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use skep_manager::control::InProcess;
 use tonic::Request;
 
 use crate::addresses;

@@ -11,8 +11,8 @@ mod clock;
 mod connector;
 mod leave;
 mod manager;
-mod role;
 pub(crate) mod port_warnings;
+mod role;
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -34,17 +34,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::addresses;
+use crate::addresses::VXLAN_PORT;
 use crate::config::Config;
 use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::host::info::HostInfo;
 use crate::identity::{Dialer, Holder};
+use crate::servers::announcement::Announced;
 use crate::servers::engine::EngineServer;
 use crate::servers::image::{self as image_server, NodeServices};
 use connector::WorkerConnector;
 pub(crate) use manager::{ManagerStart, Withdrawn, in_process, listen};
 use manager::{RunningManager, start_manager};
-use crate::servers::announcement::Announced;
-use crate::addresses::VXLAN_PORT;
 
 /// The parts of the daemon that a member uses.
 pub(crate) struct Dependencies {

@@ -5,14 +5,14 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use skep_net_plan::Family;
 use skep_worker::netdrv::firewall::{NodePorts, closed_ports};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
-use skep_net_plan::Family;
 
+use crate::addresses::{self, VXLAN_PORT};
 use crate::member::Member;
 use crate::node_ports::{self, advice_for_manager, is_filtered};
-use crate::addresses::{VXLAN_PORT, self};
 
 /// The deadline of each step. The kernel sends a lost SYN again after one and after three seconds.
 const DEADLINE: Duration = Duration::from_secs(4);

@@ -26,7 +26,7 @@ use super::{Node, internal};
 use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::identity::{Clock, Dialer, Identity};
 use crate::member::{self, ManagerStart};
-use crate::node::restore_plan::{Chosen, NewManager, RestorePlan, Survey, self};
+use crate::node::restore_plan::{self, Chosen, NewManager, RestorePlan, Survey};
 
 /// How long former managers may take to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -11,8 +11,8 @@ mod force;
 mod former_tasks;
 mod join;
 mod membership_state;
-mod unlock;
 mod restore_plan;
+mod unlock;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,16 +1,16 @@
 //! Receives the announcements with which a leader tells its address to a node that sends no heartbeats.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use skep_proto::v1::manager_address_server::ManagerAddress;
-use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::{AnnounceLeaderRequest, AnnounceLeaderResponse, CurrentManagerRequest, CurrentManagerResponse};
+use skep_manager::ca;
 use skep_manager::peer::require_manager;
+use skep_proto::id::{NodeId, OwnedNodeId};
+use skep_proto::v1::manager_address_server::ManagerAddress;
+use skep_proto::v1::{AnnounceLeaderRequest, AnnounceLeaderResponse, CurrentManagerRequest, CurrentManagerResponse};
+use skep_worker::Worker;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
-use skep_worker::Worker;
-use skep_manager::ca;
 
 use crate::identity::Holder;
 

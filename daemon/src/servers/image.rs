@@ -30,11 +30,11 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use crate::identity::{self, Holder, PeerCheck, Serving};
+use crate::servers::announcement::{Announced, AnnouncementServer};
 use crate::servers::engine::{EngineServer, EngineService};
 use crate::servers::introduction::IntroductionServer;
 use crate::servers::manager_check::ManagerCheck;
 use crate::servers::port::PortServer;
-use crate::servers::announcement::{Announced, AnnouncementServer};
 
 /// How long a manager's confirmation is valid. A node downloads the layers of an image one after the other.
 const AUTHORIZATION_TTL: Duration = Duration::from_secs(600);

@@ -1,5 +1,6 @@
 //! The gRPC services that every node offers to other nodes.
 
+pub(crate) mod announcement;
 pub(crate) mod clock;
 pub(crate) mod engine;
 pub(crate) mod floating;
@@ -8,7 +9,6 @@ pub(crate) mod introduction;
 pub(crate) mod manager_check;
 pub(crate) mod port;
 pub(crate) mod volume;
-pub(crate) mod announcement;
 
 use std::net::SocketAddr;
 

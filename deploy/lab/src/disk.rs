@@ -44,7 +44,8 @@ impl Lab {
         let (file, at) = (self.layout.disk_file(node), self.layout.node_data_dir(node));
         fs::create_dir_all(&at)?;
         if !file.exists() {
-            format(&file, size, self.record.file_system).with_context(|| format!("the data disk of {node} can't be made"))?;
+            format(&file, size, self.record.file_system)
+                .with_context(|| format!("the data disk of {node} can't be made"))?;
         }
         // Mounting a file system twice would damage it.
         until(RELEASE_DEADLINE, "the end of the disk's last mount", || (!is_in_use(&file)).then_some(()))?;

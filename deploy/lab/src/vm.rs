@@ -14,7 +14,7 @@ use rtnetlink::AddressMessageBuilder;
 use skep_guest::{Kernel, Tree};
 use skep_net_kernel::rtnl;
 
-use crate::guest::{ADDRESS, GUEST, PORT, BINARY};
+use crate::guest::{ADDRESS, BINARY, GUEST, PORT};
 use crate::layout::{Layout, PREFIX};
 use crate::machine::Init;
 use crate::switch::{self, INTERFACE};

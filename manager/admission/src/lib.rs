@@ -4,7 +4,7 @@
 //! and quotas, and [`untrusted`] the messages of nodes. The Engine API and the managers call it.
 #![forbid(unsafe_code)]
 
-pub mod membership;
 pub mod access;
-pub mod validate;
+pub mod membership;
 pub mod untrusted;
+pub mod validate;

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_common::Hinted;
+use skep_domain::nodes::{is_silent, node_state};
 use skep_proto::id::NodeId;
 use skep_proto::v1::{Action, Node, NodeChange, NodeState, Task, TaskChange, TaskState};
 use skep_state::State;
-use skep_domain::nodes::{is_silent, node_state};
 
 /// Why a new node, which connects from `source`, can't have this data path address. `None`: it can.
 ///

@@ -16,9 +16,9 @@ use skep_proto::v1::{ScalingStep, Service, ServiceSpec, Task};
 use skep_state::State;
 
 use crate::nodes::{is_lost, is_unreachable};
-use crate::verification;
 use crate::rollout::Rollout;
 use crate::services::listed_services;
+use crate::verification;
 
 /// The length of a period: the interval at which nodes measure.
 pub const PERIOD: Duration = Duration::from_secs(10);

@@ -6,20 +6,20 @@
 //! decides in which order they run.
 #![forbid(unsafe_code)]
 
-pub mod services;
-pub mod tags;
-pub mod nodes;
-pub mod verification;
-pub mod rollout;
-pub mod constraint;
-pub mod one_off;
-pub mod autoscaling;
-pub mod interrupt;
-pub mod defaults;
-pub mod volumes;
-pub mod facts;
-pub mod routing;
-pub mod round;
 pub mod allocate;
-pub mod text;
+pub mod autoscaling;
+pub mod constraint;
+pub mod defaults;
+pub mod facts;
+pub mod interrupt;
+pub mod nodes;
+pub mod one_off;
+pub mod rollout;
+pub mod round;
+pub mod routing;
+pub mod services;
 pub mod source;
+pub mod tags;
+pub mod text;
+pub mod verification;
+pub mod volumes;

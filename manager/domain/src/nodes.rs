@@ -255,7 +255,8 @@ fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, t
         }
         NodeCondition::Disconnected => {
             let after = timeouts.disconnected.as_secs();
-            let message = format!("its daemon is not running; its tasks keep running and will be replaced after {after} s");
+            let message =
+                format!("its daemon is not running; its tasks keep running and will be replaced after {after} s");
             (NodeState::Disconnected, message, true)
         }
         NodeCondition::Down(cause) => (NodeState::Down, explanation(cause).to_owned(), machine_answers(node)),

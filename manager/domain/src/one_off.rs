@@ -29,8 +29,8 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::nodes::node_state;
-use crate::volumes::{Consumer, Mounters, VolumeAffinity};
 use crate::round::inputs::Inputs;
+use crate::volumes::{Consumer, Mounters, VolumeAffinity};
 
 /// How long a one-off task stays without a renewal. Long, because its manager may wait for a CPU, and its command
 /// may be a migration.
@@ -51,7 +51,8 @@ pub fn create(state: &State, service: &Service, id: &ServiceId, author: &str) ->
         return Err(Hinted::new(format!("service {name} has {MAX_OF_SERVICE} one-off tasks"), "end one of them"));
     }
     // The task whose data the command sees: the present one of the first slot, or else the last one.
-    let placed = state.tasks_of_service(service.id()).filter(|task| state.node_of(task).is_some() && !task.is_prepared());
+    let placed =
+        state.tasks_of_service(service.id()).filter(|task| state.node_of(task).is_some() && !task.is_prepared());
     let model = placed.min_by_key(|task| (!task.in_service(), task.slot, -task.meta().created_ns));
     let slot = model.map_or(1, |task| task.slot);
     let mut task = task_spec(service, slot);
@@ -156,7 +157,9 @@ fn node_with_data(
             None => Ok(Some(node_id)),
         },
         VolumeAffinity::Blocked(obstacle) => Err(obstacle),
-        VolumeAffinity::Moving(volume) => Err(Hinted::new(format!("volume {volume} is being moved"), "try again afterwards")),
+        VolumeAffinity::Moving(volume) => {
+            Err(Hinted::new(format!("volume {volume} is being moved"), "try again afterwards"))
+        }
         // Each node has data of its own, as for a global service.
         VolumeAffinity::Anywhere if container.exclusive_mounts().next().is_some() => Ok(used),
         VolumeAffinity::Anywhere => Ok(used.filter(|id| reads_node && is_usable(id))),
@@ -166,7 +169,9 @@ fn node_with_data(
 
 /// Whether a service holds a one-off task of a service that is gone, or is being removed.
 pub fn is_orphan(state: &State, service: &Service) -> bool {
-    service.one_off().is_some_and(|of| state.service(ServiceId::new(&of.service_id)).is_none_or(|service| service.removing))
+    service
+        .one_off()
+        .is_some_and(|of| state.service(ServiceId::new(&of.service_id)).is_none_or(|service| service.removing))
 }
 
 /// How long the job of a one-off task stays. Nobody could renew it while there was no leader.

@@ -95,7 +95,9 @@ pub fn has_failed(service: &Service, revision: &ServiceRevision) -> bool {
 pub fn has_failed_before(service: &Service, spec: &ServiceSpec) -> bool {
     let is_alike = |other: &ServiceSpec| other.task == spec.task && other.endpoint == spec.endpoint;
     let last = service.history.iter().find(|revision| revision.spec.as_ref().is_some_and(is_alike));
-    last.is_some_and(|deployment| deployment.was_down || deployment.result.as_ref().is_some_and(|end| Rollout::read(end) != Rollout::Done))
+    last.is_some_and(|deployment| {
+        deployment.was_down || deployment.result.as_ref().is_some_and(|end| Rollout::read(end) != Rollout::Done)
+    })
 }
 
 /// The settings with which the tasks of a service are replaced now, for any cause.

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    FailureAction, FailedCheck, Node, NodeState, FailureReason, Service, TrafficState, Task, TaskChange, TaskState, TaskStatus,
+    FailedCheck, FailureAction, FailureReason, Node, NodeState, Service, Task, TaskChange, TaskState, TaskStatus,
+    TrafficState,
 };
 use skep_state::State;
 
@@ -73,7 +74,9 @@ pub fn of(task: &Task, now: UnixTime) -> Verification {
         _ if is_verified(task) => Verification::Verified,
         _ if task.deregistered_version != 0 => Verification::Lost,
         _ if task.image_pull_failed => Verification::Failed(VerificationFailure::Image, changed_at),
-        state if task.has_failed() || state == TaskState::Complete => Verification::Failed(VerificationFailure::Ended, changed_at),
+        state if task.has_failed() || state == TaskState::Complete => {
+            Verification::Failed(VerificationFailure::Ended, changed_at)
+        }
         state if state.is_terminal() => Verification::Lost,
         _ if serves(task) => Verification::Serving,
         _ if task.has_failed_check() => until(failed_check_deadline(task, None), VerificationFailure::FailedCheck),
@@ -206,7 +209,9 @@ fn next_failure_reason(state: &State, task: &Task, now: UnixTime) -> Option<Fail
         (Some((failed_check, error)), Some(last)) if last.failed_check() == failed_check => {
             FailureReason { error, has_ended: false, ..last.clone() }
         }
-        (Some((failed_check, error)), _) => FailureReason { failed_check: failed_check.into(), error, since_ns: now.as_ns(), has_ended: false },
+        (Some((failed_check, error)), _) => {
+            FailureReason { failed_check: failed_check.into(), error, since_ns: now.as_ns(), has_ended: false }
+        }
         (None, last) => FailureReason { has_ended: true, ..last?.clone() },
     };
     (task.failure_reason.as_deref() != Some(&next)).then_some(next)
@@ -216,8 +221,8 @@ fn failed_check_in_facts(state: &State, task: &Task) -> Option<(FailedCheck, Str
     if has_memory_kill(state, task) {
         return Some((FailedCheck::Memory, MEMORY_KILL.to_owned()));
     }
-    let reports =
-        (traffic_state(task) == TrafficState::Canary).then(|| failed_requests(state).filter(|report| report.fault.task_id == task.id))?;
+    let reports = (traffic_state(task) == TrafficState::Canary)
+        .then(|| failed_requests(state).filter(|report| report.fault.task_id == task.id))?;
     let reports: Vec<_> = reports.collect();
     let credible = are_credible(state, &reports, |node| task.node_id() == Some(node));
     let worst = reports.iter().filter(|_| credible).max_by_key(|report| FailedCheck::of_status(report.fault.status))?;

@@ -5,5 +5,5 @@
 #![forbid(unsafe_code)]
 
 pub mod conditions;
-pub mod outbox;
 pub mod notifications;
+pub mod outbox;

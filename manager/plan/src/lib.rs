@@ -18,20 +18,20 @@ pub mod rebalance;
 pub mod reports;
 mod retire;
 mod schedule;
-pub mod standby;
-pub mod versions;
+pub mod secret_versions;
 mod slot_spec;
+pub mod standby;
 
+use skep_admission::access::audit;
+use skep_domain::round::dirty;
+use skep_domain::round::draft::{self, Plan};
+use skep_domain::round::inputs::Inputs;
+use skep_domain::routing::floating;
+use skep_domain::{allocate, nodes, verification, volumes};
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, Service};
 use skep_state::State;
-use skep_domain::round::draft::{Plan, self};
-use skep_domain::round::inputs::Inputs;
-use skep_admission::access::audit;
-use skep_domain::round::dirty;
-use skep_domain::routing::floating;
-use skep_domain::{allocate, nodes, verification, volumes};
 
 use retire::{deregistration, reap};
 
@@ -62,7 +62,7 @@ pub struct Planner {
     outdated_certificate: dirty::Straggler,
     volumes: volumes::DirtyVolumes,
     spread: rebalance::DirtySpread,
-    versions: versions::DirtyVersions,
+    versions: secret_versions::DirtyVersions,
 }
 
 impl Planner {
@@ -94,7 +94,7 @@ impl Planner {
         allocate::nodes(&mut draft, &mut self.node_attachments, &mut pools);
         pools.save(&mut draft);
         reap::run(&mut draft, &mut self.task_history);
-        versions::reap(&mut draft, &mut self.versions);
+        secret_versions::reap(&mut draft, &mut self.versions);
         cluster::rotation::run(&mut draft, &mut self.outdated_certificate);
         floating::run(&mut draft);
         cluster::wire_version::run(&mut draft);

@@ -19,7 +19,8 @@ pub fn changes(
         let (old, new) = (task.status.as_ref()?, report.status.as_mut()?);
         // `unhealthy` ends the readiness of a task. A task that was never ready is still starting. Its node can't know
         // that after a restart of its daemon.
-        new.unhealthy = new.unhealthy && (skep_domain::verification::has_been_ready(&task) || became_ready.contains(task.id()));
+        new.unhealthy =
+            new.unhealthy && (skep_domain::verification::has_been_ready(&task) || became_ready.contains(task.id()));
         new.unready |= skep_domain::verification::stays_unready(state, &task, new);
         if new.state() == TaskState::Running && !new.unready {
             became_ready.insert(task.id().to_owned());

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use skep_domain::services::target::Target;
-use skep_proto::v1::{Service, ServiceSpec, Task, TaskSpec};
+use skep_admission::access::revoked;
 use skep_domain::rollout::Rollout;
 use skep_domain::services::slots;
+use skep_domain::services::target::Target;
+use skep_proto::v1::{Service, ServiceSpec, Task, TaskSpec};
 use skep_state::State;
-use skep_admission::access::revoked;
 
 /// The task whose specification the next one in its slot gets, because a rollout has not reached that slot. A running
 /// rollout gives the new specification to a task that leaves its node, unless the task has data there.

@@ -299,7 +299,6 @@ fn frame_aad(id: &FileId, number: u64, last: bool) -> Vec<u8> {
 }
 
 fn damaged(path: &Path, reason: &str) -> io::Error {
-    let message =
-        format!("the snapshot in {} is damaged: {reason}; {}", path.display(), crate::log::error::REJOIN);
+    let message = format!("the snapshot in {} is damaged: {reason}; {}", path.display(), crate::log::error::REJOIN);
     io::Error::new(io::ErrorKind::InvalidData, message)
 }

@@ -13,8 +13,8 @@ use skep_proto::id::NodeId;
 use skep_proto::v1::{Action, Cluster, Command, Node, Role, Volume};
 use skep_state::State;
 
-use crate::force_new_cluster::sole_manager;
 use crate::dialer::Dialer;
+use crate::force_new_cluster::sole_manager;
 use crate::raft::{self, Raft};
 use crate::{Config, Error, Manager, ca, control, raft_dialer};
 
@@ -161,11 +161,7 @@ impl Backup {
     ///
     /// # Errors
     /// The state refuses the change.
-    pub fn take_floating_ip(
-        &mut self,
-        manager: &NodeId,
-        answers: impl Fn(&str) -> bool,
-    ) -> Result<(), ChangeError> {
+    pub fn take_floating_ip(&mut self, manager: &NodeId, answers: impl Fn(&str) -> bool) -> Result<(), ChangeError> {
         self.apply(Vec::from_iter(skep_domain::routing::with_sole_voter(&self.state, manager, answers)))
     }
 

@@ -25,9 +25,9 @@ use skep_proto::id::NodeId;
 use skep_proto::v1::certificate_authority_server::CertificateAuthorityServer;
 use skep_proto::v1::{self, Role};
 
+pub use crate::reason::Reason;
 pub use issuer::Issuer;
 pub(crate) use issuer::certificates;
-pub use crate::reason::Reason;
 pub use root::{BACKDATE, DEFAULT_LIFETIME, RootCa};
 pub use service::{CaService, NewNode, NodeRegistry};
 pub use token::JoinToken;

@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use skep_admission::untrusted::{self, Checked};
 use skep_common::Hinted;
 use skep_plan::cluster::wire_version::node_refusal;
 use skep_proto::id::{NodeId, OwnedNodeId};
@@ -18,14 +19,13 @@ use skep_proto::v1::{
     Node, Role,
 };
 use tonic::{Request, Response, Status};
-use skep_admission::untrusted::{Checked, self};
 
 use super::issuer::Issuer;
-use crate::reason::Reason;
 use super::root::{self, BACKDATE, RootCa};
 use super::token::{JoinToken, Validity};
 use crate::clocks;
 use crate::peer::{self, Address, Peer};
+use crate::reason::Reason;
 
 /// The CA's access to the replicated state. Reads must be linearizable, so that a manager with an old state does not
 /// accept a rotated token.

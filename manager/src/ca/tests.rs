@@ -14,10 +14,10 @@ use skep_proto::v1::{
 };
 use tonic::{Request, Status};
 
-use crate::reason::Reason;
 use super::service::{CaService, NewNode, NodeRegistry};
 use super::{BACKDATE, RootCa, certificate, new_tokens};
 use crate::peer::Peer;
+use crate::reason::Reason;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

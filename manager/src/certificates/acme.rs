@@ -12,10 +12,10 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use skep_common::error_chain;
 use skep_common::labels::HostName;
+use skep_domain::routing::certificates::{self, NewCertificate, OrderFailure, RenewalAdvice};
+use skep_domain::routing::settings;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{AcmeChallenge, CertificateOrder, HostCertificate, Routing};
-use skep_domain::routing::certificates::{NewCertificate, OrderFailure, RenewalAdvice, self};
-use skep_domain::routing::settings;
 
 use super::records::CertificateStore;
 use super::transport::AcmeTransport;

@@ -9,11 +9,11 @@ use rcgen::{
     GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
 };
 use skep_common::labels::{HostName, LOCAL_DOMAINS};
+use skep_domain::routing::certificates::{self, NewCertificate};
+use skep_domain::routing::settings;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Routing};
 use skep_state::State;
-use skep_domain::routing::certificates::{NewCertificate, self};
-use skep_domain::routing::settings;
 
 use super::records::CertificateStore;
 use crate::ca::root::set_validity;

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use skep_common::labels::HostName;
+use skep_domain::routing::certificates::{self, CertificateWork};
 use skep_state::State;
 use tokio::time::sleep;
-use skep_domain::routing::certificates::{CertificateWork, self};
 
 use crate::control::Control;
 use acme::AcmeClient;

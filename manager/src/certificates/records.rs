@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use skep_common::labels::HostName;
+use skep_domain::routing::certificates;
+use skep_domain::routing::{self, settings};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, HostCertificate, Routing};
 use skep_state::State;
-use skep_domain::routing::certificates;
-use skep_domain::routing::{self, settings};
 
 use crate::control::Control;
 use crate::store;

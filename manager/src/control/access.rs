@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use skep_admission::access::{Permit, Visible, admit, audit, grants, quotas, tokens};
 use skep_budget::{Account, Budget};
 use skep_proto::v1::{
     AccessToken, AccessTokens, Action, AuditEntries, ChangeGrantsRequest, ChangeQuotasRequest, Empty, GetRequest,
@@ -10,7 +11,6 @@ use skep_proto::v1::{
 };
 use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
-use skep_admission::access::{Permit, Visible, admit, audit, grants, quotas, tokens};
 
 use super::{CALL_DEADLINE, Call, Control, errors};
 use crate::store;
@@ -126,5 +126,7 @@ pub(super) async fn append_audit(control: &Control, request: AuditEntries) -> Re
 
 /// The whole audit log.
 pub(super) async fn list_audit(control: &Control, _: Empty) -> Result<AuditEntries, Status> {
-    Ok(AuditEntries { entries: control.current().await?.state.audit_entries().map(|entry| entry.as_ref().clone()).collect() })
+    Ok(AuditEntries {
+        entries: control.current().await?.state.audit_entries().map(|entry| entry.as_ref().clone()).collect(),
+    })
 }

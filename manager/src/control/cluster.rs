@@ -1,10 +1,10 @@
 //! Calls for the cluster's settings, join tokens and unlock key.
 
+use skep_admission::validate;
 use skep_common::Hinted;
 use skep_proto::v1::{Action, Cluster, GetClusterRequest, Role, RootCa, UpdateClusterRequest};
 use skep_state::State;
 use tonic::Status;
-use skep_admission::validate;
 
 use super::{Call, Control, errors};
 use crate::ca;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use skep_admission::membership::departure;
 use skep_proto::id::NodeId;
 use tonic::Status;
-use skep_admission::membership::departure;
 
 use super::Control;
 

@@ -27,9 +27,7 @@ pub(crate) async fn get(control: &Control, request: HealthRequest) -> Result<Hea
     let derived = skep_budget::blocking(move || match request.reference.as_str() {
         "" => Ok(conditions::of_swarm(&state, &observed)),
         reference => conditions::of_object(&state, &observed, reference).map_err(|error| match error {
-            FindError::NotFound => {
-                Status::not_found(format!("no such node, service, stack or volume: {reference}"))
-            }
+            FindError::NotFound => Status::not_found(format!("no such node, service, stack or volume: {reference}")),
             FindError::Ambiguous { .. } if state.find_node(reference) == Err(error.clone()) => {
                 errors::find(ObjectKind::Node, reference, &error)
             }

@@ -31,8 +31,8 @@ mod tasks;
 mod volumes;
 
 pub(crate) use errors::{invalid, is_leaderless, leaderless, raft as raft_error, store as store_error};
-pub(crate) use nodes::removal as node_removal;
 pub(crate) use grpc::ControlService;
+pub(crate) use nodes::removal as node_removal;
 pub use route::InProcess;
 pub(crate) use route::{MAX_MESSAGE_BYTES, is_connection_lost};
 pub use task_api::TaskConnection;
@@ -42,6 +42,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use prost::Message;
+use skep_admission::access::audit;
 use skep_common::Hinted;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, ApiCall, Command, Role, control_server};
@@ -49,15 +50,14 @@ use skep_state::State;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 use tracing::Instrument as _;
-use skep_admission::access::audit;
 
 use crate::clocks::Clocks;
 use crate::dialer::Dialer;
-use crate::reported_facts::ReportedFacts;
 use crate::leader_channel::LeaderChannel;
 use crate::liveness::Liveness;
 use crate::peer::{Peer, require_manager};
 use crate::raft::{self, Raft};
+use crate::reported_facts::ReportedFacts;
 use crate::store::{self, Store, View};
 use crate::successor::{LastSuccessor, Successor};
 

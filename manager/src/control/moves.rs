@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use skep_plan::moves::{MoveMode, self};
+use skep_domain::volumes::move_error::MoveError;
+use skep_plan::moves::{self, MoveMode};
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{DrainForecast, DrainRequest, GetRequest, MoveVolumeRequest, Node, VolumeMoveView};
 use skep_state::State;
 use tonic::Status;
-use skep_domain::volumes::move_error::MoveError;
 
 use super::nodes::find as find_node;
 use super::{Call, Control, now};

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use skep_admission::validate;
 use skep_common::Hinted;
 use skep_proto::v1::{
     Action, CreateNetworkRequest, Empty, GetRequest, ListNetworksRequest, ListNetworksResponse, Network, ObjectKind,
 };
 use skep_state::State;
 use tonic::{Code, Status};
-use skep_admission::validate;
 
 use super::{Call, Control, MAX_ATTEMPTS, errors};
 

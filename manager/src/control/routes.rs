@@ -1,10 +1,10 @@
 //! Calls for the host names of services, their certificates, and their common settings.
 
+use skep_domain::routing::certificates::{self, RenewalError};
+use skep_domain::routing::{report, settings};
 use skep_proto::v1::{Action, Empty, GetRequest, ListRoutesResponse, RoutingView, UpdateRoutingRequest};
 use skep_state::State;
 use tonic::Status;
-use skep_domain::routing::certificates::{RenewalError, self};
-use skep_domain::routing::{report, settings};
 
 use super::{Call, Control, errors};
 

@@ -1,7 +1,8 @@
 //! Calls for secrets and configs. Other data makes a new version of the object. This API never returns the data of a
 //! secret.
 
-use skep_plan::versions;
+use skep_admission::validate;
+use skep_plan::secret_versions;
 use skep_proto::v1::{
     Action, Config, CreateConfigRequest, CreateSecretRequest, Empty, GetRequest, ListConfigsRequest,
     ListConfigsResponse, ListSecretsRequest, ListSecretsResponse, ObjectKind, Secret, UpdateConfigRequest,
@@ -9,7 +10,6 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 use tonic::Status;
-use skep_admission::validate;
 
 use super::{Call, Control, errors};
 
@@ -104,12 +104,12 @@ handlers! {
     Secret, create_secret(CreateSecretRequest), get_secret,
     list_secrets(ListSecretsRequest) -> ListSecretsResponse.secrets,
     update_secret(UpdateSecretRequest), remove_secret;
-    validate::secret, validate::secret_update, versions::replace_secret, validate::secret_removal, find_secret, secrets, without_data
+    validate::secret, validate::secret_update, secret_versions::replace_secret, validate::secret_removal, find_secret, secrets, without_data
 }
 
 handlers! {
     Config, create_config(CreateConfigRequest), get_config,
     list_configs(ListConfigsRequest) -> ListConfigsResponse.configs,
     update_config(UpdateConfigRequest), remove_config;
-    validate::config, validate::config_update, versions::replace_config, validate::config_removal, find_config, configs, Config::clone
+    validate::config, validate::config_update, secret_versions::replace_config, validate::config_removal, find_config, configs, Config::clone
 }

@@ -1,9 +1,9 @@
 //! Keeps the last space of managers with full disks for administrators, who need it to remove what has filled them.
 
 use skep_common::Hinted;
+use skep_domain::facts::{Taint, taint};
 use skep_proto::v1::Node;
 use tonic::Status;
-use skep_domain::facts::{Taint, taint};
 
 use super::{Call, Control};
 

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use skep_domain::routing::report;
+use skep_health::conditions;
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{
     DeployDecision, DeployStackRequest, DeployStackResponse, GetRequest, HealthRequest, ListStacksRequest,
     ListStacksResponse, RemoveStackResponse, SourceAccess, SourceAccessRequest, SourceChange, SourceChangeResponse,
     StackView,
 };
+use skep_stacks::stack::source::{self, NewValues};
+use skep_stacks::stack::{self, Prepared};
 use skep_state::State;
 use tonic::{Code, Status};
-use skep_stacks::stack::source::{NewValues, self};
-use skep_stacks::stack::{Prepared, self};
-use skep_domain::routing::report;
-use skep_health::conditions;
 
 use super::{CALL_DEADLINE, Call, Control, MAX_ATTEMPTS, errors, health};
 use crate::store;

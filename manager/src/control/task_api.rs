@@ -6,6 +6,7 @@ use std::pin::Pin;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
+use skep_admission::access::tokens::{Credential, authenticate};
 use skep_proto::CALLING_TASK;
 use skep_proto::id::OwnedTaskId;
 use skep_proto::v1::ApiData;
@@ -14,7 +15,6 @@ use tokio::io::{AsyncRead, DuplexStream, Join};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::{Request, Response, Status, Streaming};
-use skep_admission::access::tokens::{Credential, authenticate};
 
 use super::Control;
 use crate::peer::require_node;

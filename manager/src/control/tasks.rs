@@ -38,8 +38,9 @@ pub(super) async fn list(control: &Control, request: ListTasksRequest) -> Result
             let mut service = None::<Arc<Service>>;
             for task in rest.by_ref().take(limit) {
                 // The tasks of one plan have adjacent ids in a large cluster.
-                service =
-                    service.filter(|service| service.id() == task.service_id()).or_else(|| state.service(task.service_id()));
+                service = service
+                    .filter(|service| service.id() == task.service_id())
+                    .or_else(|| state.service(task.service_id()));
                 if is_listed(service.as_deref()) {
                     let with_spec = request.limit == 0 || specs.insert((task.service_id(), task.spec_version));
                     page.push(show(state, task, service.as_deref(), with_spec));

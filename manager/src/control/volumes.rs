@@ -1,9 +1,9 @@
 //! Calls for the volumes that the cluster knows. Their data belongs to the nodes.
 
+use skep_domain::volumes::{self, RemovalError};
 use skep_proto::v1::{BackupChange, BackupPlanRequest, Empty, GetRequest, ListVolumesResponse};
 use skep_state::State;
 use tonic::Status;
-use skep_domain::volumes::{RemovalError, self};
 
 use super::{Call, Control};
 

@@ -5,6 +5,8 @@
 use std::time::Duration;
 
 use backon::{ConstantBuilder, Retryable as _};
+use skep_admission::untrusted::Checked;
+use skep_admission::validate;
 use skep_common::Hinted;
 use skep_proto::id::{NetworkId, NodeId, ServiceId};
 use skep_proto::v1::control_server::Control as _;
@@ -13,8 +15,6 @@ use skep_proto::v1::{
     NetworkAttachmentConfig, Placement, ResolutionMode, RestartPolicy, ServiceSpec, TaskSpec,
 };
 use tonic::{Request, Status};
-use skep_admission::untrusted::Checked;
-use skep_admission::validate;
 
 use crate::control::{Control, InProcess};
 

@@ -7,11 +7,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use skep_admission::untrusted;
 use skep_common::Hinted;
 use skep_proto::v1::manager_address_client::ManagerAddressClient;
 use skep_proto::v1::{CurrentManagerRequest, Node, NodeDescription};
 use tonic::Status;
-use skep_admission::untrusted;
 
 use crate::control::Control;
 use crate::dialer::NODE_PORT;

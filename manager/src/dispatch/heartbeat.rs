@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use skep_common::debounce::Debounce;
 use skep_common::timer;
+use skep_domain::defaults;
 use skep_plan::assignment;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::peers_client::PeersClient;
@@ -20,7 +21,6 @@ use skep_state::State;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
-use skep_domain::defaults;
 
 use crate::leader_channel::LeaderChannel;
 use crate::nodes::reports::ReportHandler;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::{Stream, TryStreamExt as _};
 use parking_lot::Mutex;
+use skep_admission::untrusted::{self, REMOVED_TASKS};
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::v1::session_message::Kind;
 use skep_proto::v1::{
@@ -15,7 +16,6 @@ use skep_proto::v1::{
 };
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
-use skep_admission::untrusted::{REMOVED_TASKS, self};
 
 use super::Dispatcher;
 use crate::logs::queue::{self as log_queue, Receiver, Sender, WeakSender};
@@ -327,7 +327,8 @@ mod tests {
             assert_eq!(outcome.is_err(), expected.is_some());
             let batches: Vec<LogBatch> = batches.flat_map(stream::iter).collect().await;
             let failures = batches.iter().flat_map(|batch| &batch.failures);
-            let failures: Vec<_> = failures.map(|failure| (failure.task_id.as_str(), failure.message.as_str())).collect();
+            let failures: Vec<_> =
+                failures.map(|failure| (failure.task_id.as_str(), failure.message.as_str())).collect();
             assert_eq!((batches[0].lines.len(), failures), (1, Vec::from_iter(expected.map(|why| ("t", why)))));
         }
     }

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use skep_admission::untrusted::{self, Checked, Reporter, Untrusted};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{SessionMessage, session_message};
 use skep_state::State;
@@ -30,20 +31,19 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Status};
-use skep_admission::untrusted::{Checked, Reporter, Untrusted, self};
 
 use crate::liveness::Liveness;
 use crate::peer::require_node;
 use crate::raft::Raft;
+use crate::reported_facts::ReportedFacts;
 use crate::store::Store;
 use barrier::SharedBarrier;
-use crate::reported_facts::ReportedFacts;
 use feed::Feed;
 use generations::GenerationTracker;
 use relay::Relay;
 
-pub(crate) use logs::Subscriptions;
 use crate::node_quota::Quotas;
+pub(crate) use logs::Subscriptions;
 pub use service::DispatcherService;
 
 /// An open session with a worker.

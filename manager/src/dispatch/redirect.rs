@@ -21,8 +21,9 @@ pub(super) fn target(control: &Control, state: &State, node: &Node, sessions: us
     if leads && control.liveness.is_overloaded() {
         return None;
     }
-    let is_candidate =
-        |member: &Member| member.voter && !member.leader && member.id != raft.id() && (!leads || raft.is_reachable(member.id));
+    let is_candidate = |member: &Member| {
+        member.voter && !member.leader && member.id != raft.id() && (!leads || raft.is_reachable(member.id))
+    };
     let others: Vec<Member> = raft.members().into_iter().filter(is_candidate).collect();
     let load = SessionLoad { leads, sessions, nodes: state.node_count(), other_followers: others.len() };
     let target = others.choose(&mut rand::rng()).filter(|_| load.redirects(node.status().state()))?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use skep_admission::untrusted::{self, Checked, Registration};
 use skep_plan::cluster::wire_version;
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::duration_ns;
@@ -19,14 +20,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
-use skep_admission::untrusted::{Checked, Registration, self};
 
-use super::relay::Item;
-use super::{
-    Dispatcher, attachments, clones, generation_base, heartbeat, redirect, refused, session, source_address,
-};
-use crate::control::{Control, departure};
 use super::images::Images;
+use super::relay::Item;
+use super::{Dispatcher, attachments, clones, generation_base, heartbeat, redirect, refused, session, source_address};
+use crate::control::{Control, departure};
 use crate::peer::{removed, require_node};
 use crate::store::Store;
 
@@ -80,7 +78,11 @@ impl dispatcher_server::Dispatcher for DispatcherService {
             let status = node.status();
             *node.description() == description && status.message == message && Some(&status.address) == address.as_ref()
         };
-        let cost = if known.as_ref().is_some_and(is_stored) { node_quota::KNOWN_REGISTRATION } else { node_quota::REGISTRATION };
+        let cost = if known.as_ref().is_some_and(is_stored) {
+            node_quota::KNOWN_REGISTRATION
+        } else {
+            node_quota::REGISTRATION
+        };
         this.quotas.spend(&peer.node_id, cost, Instant::now())?;
         if let (Some(node), Some(instance_id)) = (&known, &instance_id)
             && clones::has_moved(node, &description, address.as_deref())

@@ -1,8 +1,8 @@
 //! Proposes the steps of autoscaling. The daemon calls it, because the metrics come from the nodes' API, which a
 //! manager does not know.
 
+use skep_domain::autoscaling::{self, PeriodMetrics};
 use skep_proto::v1::Action;
-use skep_domain::autoscaling::{PeriodMetrics, self};
 
 use super::PROPOSE_DEADLINE;
 use crate::{Manager, store};

@@ -17,12 +17,12 @@ use std::time::{Duration, Instant};
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use skep_common::debounce::Debounce;
 use skep_common::timer;
+use skep_domain::round::draft::Reason;
 use skep_plan::{Planner, assignment};
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, Role};
 use tokio_util::sync::CancellationToken;
-use skep_domain::round::draft::Reason;
 
 use crate::control::{Control, now};
 use crate::nodes::silent_nodes;

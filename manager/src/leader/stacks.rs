@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use skep_proto::time::UnixTime;
 use skep_domain::routing::AppliedRoutes;
-use skep_stacks::stack::{RoundTimes, StackRound, self};
+use skep_proto::time::UnixTime;
+use skep_stacks::stack::{self, RoundTimes, StackRound};
 
 use super::PROPOSE_DEADLINE;
 use crate::control::Control;
@@ -48,8 +48,9 @@ impl StackRounds {
             return Ok(Some(left));
         }
         let next_step = advance(control, self.elected.elapsed()).await?;
-        let is_at_rest =
-            state.stacks().all(|stack| !stack.removing && stack.deploying().is_none() && stack::monitored_until(stack).is_none());
+        let is_at_rest = state
+            .stacks()
+            .all(|stack| !stack.removing && stack.deploying().is_none() && stack::monitored_until(stack).is_none());
         self.idle = (is_at_rest && next_step.is_none()).then(|| (index, Instant::now()));
         if !is_at_rest {
             self.pause_end = Instant::now() + INTERVAL_PER_NODE * u32::try_from(state.node_count()).unwrap_or(u32::MAX);
@@ -71,7 +72,9 @@ async fn advance(control: &Control, led_for: Duration) -> Result<Option<Duration
         let elected_at = now - led_for;
         // Only deployments use these, and each reads all nodes.
         let (reported_until, applied_by_routers) = match state.deploying_stacks().next().is_some() {
-            true => (skep_domain::nodes::reported_until(state.nodes(), &inputs, now), AppliedRoutes::of(&state, &inputs)),
+            true => {
+                (skep_domain::nodes::reported_until(state.nodes(), &inputs, now), AppliedRoutes::of(&state, &inputs))
+            }
             false => (elected_at, AppliedRoutes::ALL),
         };
         let times = RoundTimes { now, elected_at, reported_until, applied_by_routers };

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use skep_admission::access::Permit;
+use skep_domain::rollout::MANAGERS;
+use skep_domain::tags::{PollFailure, TagQuery};
 use skep_proto::time::UnixTime;
+use skep_stacks::stack::Prepared;
+use skep_stacks::tags::{self, TagPolls};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-use skep_domain::tags::{PollFailure, TagQuery};
-use skep_admission::access::Permit;
-use skep_stacks::stack::Prepared;
-use skep_domain::rollout::MANAGERS;
-use skep_stacks::tags::{TagPolls, self};
 
 use super::{CONFIRM_RETRY_DELAY, PROPOSE_DEADLINE};
 use crate::control::{Control, now};

@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 
+use skep_domain::round::draft::Reason;
 use skep_proto::id::{NodeId, OwnedTaskId, TaskId};
 use skep_proto::v1::{Task, TaskState};
 use skep_state::Value;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::TryRecvError;
-use skep_domain::round::draft::Reason;
 
 use crate::store::Applied;
 

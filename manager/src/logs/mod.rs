@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, SelectAll};
+use skep_admission::untrusted::REMOVED_TASKS;
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::peers_client::PeersClient;
@@ -16,7 +17,6 @@ use skep_proto::v1::{LogBatch, LogFailure, LogOptions, Task, TaskLogsRequest, Ta
 use skep_state::State;
 use tokio_stream::StreamExt;
 use tonic::Status;
-use skep_admission::untrusted::REMOVED_TASKS;
 
 use crate::logs::queue::{self as log_queue, Sender};
 use crate::{MAX_LOG_READERS, Manager};

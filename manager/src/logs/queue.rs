@@ -151,8 +151,10 @@ mod tests {
             sender.send(batch(1, 1)).await.unwrap();
             drop(sender);
             let items: Vec<Item> = receiver.until(end, "early").collect().await;
-            let items: Vec<_> =
-                items.iter().map(|result| result.as_ref().map(|batch| batch.lines.len()).map_err(Status::message)).collect();
+            let items: Vec<_> = items
+                .iter()
+                .map(|result| result.as_ref().map(|batch| batch.lines.len()).map_err(Status::message))
+                .collect();
             assert_eq!(items, [expected]);
         }
     }

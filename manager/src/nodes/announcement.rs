@@ -4,10 +4,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use skep_admission::untrusted::{self, AnnouncementAnswer, Checked};
 use skep_proto::id::NodeId;
 use skep_proto::v1::manager_address_client::ManagerAddressClient;
 use skep_proto::v1::{AnnounceLeaderRequest, Node};
-use skep_admission::untrusted::{AnnouncementAnswer, Checked, self};
 
 use crate::ca::root::{self, RootCa};
 use crate::control::Control;

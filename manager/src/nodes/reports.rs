@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use skep_domain::facts;
+use skep_health::conditions::failures;
 use skep_plan::reports;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Action, NodeBeat, RelayRequest, Task};
 use skep_state::State;
 use tonic::Status;
-use skep_health::conditions::failures;
-use skep_domain::facts;
 
 use crate::control;
 use crate::liveness::Liveness;

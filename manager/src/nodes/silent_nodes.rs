@@ -16,6 +16,8 @@ use itertools::Itertools as _;
 use parking_lot::Mutex;
 use skep_common::phrases::NodeProblem;
 use skep_common::timer;
+use skep_domain::defaults;
+use skep_domain::round::inputs::Inputs;
 use skep_plan::cluster::clocks::Verdict;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{Action, Node, NodeState, PortAnswer, ProbeNodeRequest, Role, action};
@@ -25,13 +27,11 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
-use skep_domain::round::inputs::Inputs;
-use skep_domain::defaults;
 
 use crate::clocks;
-use crate::dialer::NodeClock;
 use crate::control::Control;
 use crate::dialer::NODE_PORT;
+use crate::dialer::NodeClock;
 use crate::nodes::announcement::announce_leader;
 use crate::side_runtime::SideRuntime;
 
@@ -258,7 +258,9 @@ async fn check_certificate(control: &Control, node: &Node) {
     let Some(cluster) = control.store.view().state.cluster() else { return };
     let is_disputed = matches!(control.clocks.verdict(), Verdict::Disputed(_));
     let lockout = Lockout::of(clock, control.clocks.now(), is_disputed, cluster.certificate_lifetime());
-    control.liveness.set_locked_out(node.id(), lockout.map(|lockout| (lockout.cause(), lockout.message(node.spec().role()))));
+    control
+        .liveness
+        .set_locked_out(node.id(), lockout.map(|lockout| (lockout.cause(), lockout.message(node.spec().role()))));
 }
 
 /// Why a node whose daemon runs can't open a session.

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
+use skep_health::notifications::Notifier;
+use skep_health::outbox;
 use skep_proto::v1::{Action, HealthReport, HealthRequest, Notification, NotificationTarget};
 use tokio::sync::Notify;
 use tokio::time::sleep;
-use skep_health::outbox;
-use skep_health::notifications::Notifier;
 
 use crate::control::notifications::{now, record, send};
 use crate::control::{Control, health};

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
+use skep_health::notifications::{self, Notifier};
+use skep_health::outbox;
 use skep_proto::v1::{Condition, NotificationTarget};
 use tokio::time::sleep;
-use skep_health::notifications::{Notifier, self};
-use skep_health::outbox;
 
 use super::{INTERVAL, conditions, now, send};
 use crate::control::Control;

@@ -3,8 +3,8 @@
 
 use serde_json::{Value, json};
 use skep_common::shortened;
-use skep_proto::v1::{Notification, NotificationEvent as Event, NotificationFormat, Severity};
 use skep_domain::text::kind_name;
+use skep_proto::v1::{Notification, NotificationEvent as Event, NotificationFormat, Severity};
 
 /// Discord refuses more than 2,000 characters.
 const MAX_CHARS: usize = 1900;

@@ -41,10 +41,10 @@ pub use batch::CommandBatch;
 pub use change::{Change, Value};
 pub use find::FindError;
 pub use groups::changed_keys;
-pub use tables::mounts::source_prefix;
-pub use tables::records::PlainRecord;
 pub use since::{Baseline, Difference, NodeBaseline, Pair};
 pub use snapshot::SnapshotError;
+pub use tables::mounts::source_prefix;
+pub use tables::records::PlainRecord;
 pub use tables::{Owner, State};
 pub use workload::{NodeCounts, TaskTotals, Usage};
 

@@ -13,9 +13,9 @@ use skep_proto::v1::{
 
 use crate::change::without_allocation;
 use crate::groups::{Groups, changed_keys};
+use crate::tables::containers::ContainerIndex;
 use crate::tables::{State, Table};
 use crate::workload::Usage;
-use crate::tables::containers::ContainerIndex;
 
 /// An object in the old and in the new state.
 pub type Pair<T> = (Option<Arc<T>>, Option<Arc<T>>);

@@ -1,7 +1,7 @@
 //! Address families.
 
-use std::net::IpAddr;
 use std::fmt;
+use std::net::IpAddr;
 
 /// Address family of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -7,19 +7,19 @@
 
 mod chain;
 mod expr;
+mod family;
 mod foreign;
 mod rule;
 mod set;
 mod table;
-mod family;
 
 pub use chain::{BaseChain, Chain, ChainType, Chains, Hook};
 pub use expr::{
     Base, Checksum, CmpOp, CtDirection, CtKey, Expr, FibAddress, Meta, NatKind, Numgen, Reg, Reject, Verdict, ct_state,
     ct_status,
 };
+pub use family::Family;
 pub use foreign::{ForeignChain, ForeignSet, ForeignTable, Instruction};
 pub use rule::{Rule, link_name};
 pub use set::{Data, Element, Elements, Field, Set, Type, Value, concatenate};
 pub use table::{NftOp, Table, TableId};
-pub use family::Family;

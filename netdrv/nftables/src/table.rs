@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::{BaseChain, Chains, Data, Element, Rule, Set, Type};
 use crate::family::Family;
+use crate::{BaseChain, Chains, Data, Element, Rule, Set, Type};
 
 /// Identifies a table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

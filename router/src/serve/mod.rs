@@ -93,8 +93,9 @@ impl HttpServer {
     /// Changes the tasks, by service and id, and keeps the routes.
     pub(crate) fn replace_tasks(&self, tasks: BTreeMap<String, BTreeMap<String, SocketAddr>>, tls: &BTreeSet<String>) {
         let routing = self.state.routing.read();
-        let queue_timeout =
-            |name: &str| routing.routes.position(name).map(|at| routing.routes.sites[at].1.queue_timeout).unwrap_or_default();
+        let queue_timeout = |name: &str| {
+            routing.routes.position(name).map(|at| routing.routes.sites[at].1.queue_timeout).unwrap_or_default()
+        };
         let site = |(name, tasks): (String, BTreeMap<_, _>)| {
             let tls_tasks = tasks.keys().filter(|id| tls.contains(*id)).cloned().collect();
             (Site { tasks, tls_tasks, queue_timeout: queue_timeout(&name), ..Site::default() }, name)

@@ -228,8 +228,10 @@ impl ServiceEvidence {
 impl Votes {
     /// `all_clients`: all clients of the service, if only some of them are counted here.
     fn tick(&self, verdict: &mut ServiceVerdict, all_clients: Option<usize>) {
-        let counts =
-            self.groups.each_ref().map(|group| [&group.successes, &group.failures, &group.faults].map(|counter| counter.load(Relaxed)));
+        let counts = self
+            .groups
+            .each_ref()
+            .map(|group| [&group.successes, &group.failures, &group.faults].map(|counter| counter.load(Relaxed)));
         let [successes, failures, faults] = [0, 1, 2].map(|column| counts.iter().map(|row| row[column]).sum::<u32>());
         verdict.advance(successes, failures);
         if !verdict.counted_for.is_multiple_of(INTERVAL) {
@@ -333,8 +335,11 @@ impl TaskEvidence {
         (self.seen, self.status) = (now, tally.status.load(Relaxed));
         self.successes = self.successes * decay + successes as f32;
         self.faults = self.faults * decay + faults as f32;
-        (self.ticks_since_fault, self.streak) =
-            if faults > 0 { (0, 0) } else { (self.ticks_since_fault.saturating_add(1), self.streak.saturating_add(successes)) };
+        (self.ticks_since_fault, self.streak) = if faults > 0 {
+            (0, 0)
+        } else {
+            (self.ticks_since_fault.saturating_add(1), self.streak.saturating_add(successes))
+        };
         if self.ticks_since_fault >= LIFETIME {
             (self.faults, self.failing, self.relapses) = (0.0, None, 0);
         }

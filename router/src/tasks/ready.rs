@@ -360,7 +360,8 @@ impl ReadyTasks {
             *traffic_state = site.traffic_state(&task.id);
         }
         tasks.extend(new.into_iter().map(|(id, address)| {
-            let (traffic_state, pools) = (site.traffic_state(&id), (0..self.threads).map(|_| Mutex::default()).collect());
+            let (traffic_state, pools) =
+                (site.traffic_state(&id), (0..self.threads).map(|_| Mutex::default()).collect());
             let (requests, is_removed, avoided_seconds, probe, tally, evidence, unchecked_seconds) = Default::default();
             let tag = tag(&id);
             let task = ReadyTask {

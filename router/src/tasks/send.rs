@@ -128,7 +128,8 @@ impl Delivery<'_> {
         let began = Instant::now();
         let (response, lease) = self.send(None, request, on_failure).await?;
         // A page that is broken or slow at both tasks says nothing against the first.
-        let is_fault = !response.status().is_server_error() && (!was_late || began.elapsed() < self.limits.canary_response / 3);
+        let is_fault =
+            !response.status().is_server_error() && (!was_late || began.elapsed() < self.limits.canary_response / 3);
         task.tally.add_canary_request(self.choice.visit, is_fault);
         if is_fault {
             task.tally.add_fault(status);
@@ -160,7 +161,9 @@ impl Delivery<'_> {
                     evidence.add_failure(self.choice.visit, 0, sent == 0 || evidence.is_fault(self.choice.visit, 0));
                     // A task that has got the request must not get it again.
                     let lease = Box::pin(self.balancer.wait_in_queue(choice, &failed)).await;
-                    lease.filter(|lease| sent == 0 || !failed.contains(&lease.task.address)).ok_or(Rejection::TaskFailed)?
+                    lease
+                        .filter(|lease| sent == 0 || !failed.contains(&lease.task.address))
+                        .ok_or(Rejection::TaskFailed)?
                 }
             };
             let task = lease.task.clone();

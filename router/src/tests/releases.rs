@@ -122,7 +122,8 @@ async fn a_failed_handshake_counts_only_if_no_client_can_be_its_cause() -> Resul
         let grpc = frame(HEADERS, WHOLE, 1, b"\x82\x86\x84\x01\x05http1\x0f\x10\x10application/grpc");
         next(&mut rig.send(opening(&[grpc])).await?, &[HEADERS]).await?;
         has(&rig.ask(get("mixed", "")).await?, "good: ");
-        let mut failures: Vec<_> = rig.server.failures().into_iter().map(|failure| (failure.site, failure.task)).collect();
+        let mut failures: Vec<_> =
+            rig.server.failures().into_iter().map(|failure| (failure.site, failure.task)).collect();
         failures.sort();
         ensure!(failures == [("2".into(), None), ("3".into(), Some(strict.to_string()))], "{failures:?}");
         Ok(())
@@ -164,11 +165,17 @@ async fn requests_wait_for_the_next_task() -> Result<()> {
 #[tokio::test]
 async fn queued_requests_are_limited_in_time_and_number() -> Result<()> {
     let short = |site| Site { queue_timeout: Duration::from_secs(1), ..site };
-    let rig = Rig::new(config([short(site("b", &[])), short(with(TrafficState::LastResort, &[broken(Some(ERROR)).await?]))]))?;
+    let rig = Rig::new(config([
+        short(site("b", &[])),
+        short(with(TrafficState::LastResort, &[broken(Some(ERROR)).await?])),
+    ]))?;
     has(&rig.ask(get("b", "")).await?, "1.1 503|no ready task");
     has(&rig.ask(get("a", "")).await?, "1.1 500");
 
-    let rig = Rig::with(Limits { requests: 3, ..limits() }, config([Site { queue_timeout: 2 * DEADLINE, ..site("a", &[]) }]))?;
+    let rig = Rig::with(
+        Limits { requests: 3, ..limits() },
+        config([Site { queue_timeout: 2 * DEADLINE, ..site("a", &[]) }]),
+    )?;
     let (mut one, mut other) = (rig.send(get("a", "")).await?, rig.send(get("a", "")).await?);
     let refused = tokio::select! { answer = one.message() => answer, answer = other.message() => answer };
     has(&refused?, "1.1 503");

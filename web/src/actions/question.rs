@@ -13,10 +13,10 @@ use skep_model::volume::VolumeState;
 
 use super::{Action, plan_fingerprint, plan_rollback, revision_fingerprint};
 use crate::error::{Error, Result};
+use crate::queries::ALL;
 use crate::view::changes;
 use crate::view::link::node_name;
 use crate::view::parts::{Tone, ago, note};
-use crate::queries::ALL;
 
 const ENV_FILE: &str = "/etc/skep/backup.env";
 

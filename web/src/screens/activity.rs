@@ -13,10 +13,10 @@ use skep_model::access::{AuditQuery, AuditRecord};
 
 use crate::error::{Result, optional};
 use crate::extract::{Query, Viewer};
+use crate::need::Need;
 use crate::view::layout::{Screen, Section};
 use crate::view::link::with_query;
 use crate::view::parts::{Tone, clock, empty, table};
-use crate::need::Need;
 
 const MAX_ROWS: usize = 150;
 const SETUP_NS: i64 = 1_000_000_000;

@@ -11,12 +11,12 @@ use skep_model::volume::{SwarmVolume, VolumeState};
 
 use crate::actions::Action;
 use crate::error::{Result, optional};
+use crate::queries::ALL;
 use crate::view::chart::Unit;
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
 use crate::view::parts::{Badge, Tone, ago, count, empty, more, nothing, part, section, table};
-use crate::queries::ALL;
 
 const MAX_ROWS: usize = 200;
 

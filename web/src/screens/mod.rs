@@ -13,4 +13,3 @@ pub(crate) mod shell;
 pub(crate) mod stack;
 mod tasks;
 pub(crate) mod traffic;
-

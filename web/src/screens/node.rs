@@ -16,13 +16,13 @@ use crate::actions::Action;
 use crate::error::{Result, optional, within};
 use crate::extract::{Query, Viewer};
 use crate::metrics::MetricsSource;
+use crate::need::Need;
 use crate::view::chart::{Timeline, Unit};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, node_name};
 use crate::view::parts::{ago, count, empty, nothing, part, section, section_with};
 use crate::view::range::Window;
-use crate::need::Need;
 
 /// The screen of a node that hangs must not wait for it.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_millis(400);

@@ -15,12 +15,12 @@ use skep_model::task::Task;
 
 use crate::error::{Result, optional};
 use crate::metrics::MetricsSource;
+use crate::queries::{ALL, WANTED};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place, node_name, task_name};
 use crate::view::parts::{self, Tone, count, empty, meter, more, part, section};
 use crate::view::range;
-use crate::queries::{ALL, WANTED};
 
 const MAX_ROWS: usize = 200;
 const MAX_GRID_NODES: usize = 30;

@@ -10,22 +10,22 @@ use skep_client::services::ServiceSpecExt as _;
 use skep_model::conditions::{HealthReport, Severity};
 use skep_model::docker::ServiceUpdateStatusStateEnum as UpdateState;
 use skep_model::history::History;
+use skep_model::revision::DeploymentResult;
 use skep_model::routes::HttpRoute;
 use skep_model::service::Service;
 use skep_model::stack::StackDetails;
-use skep_model::revision::DeploymentResult;
 
 use super::services::{addresses, stack_of, task_count};
 use super::{nodes, services, stack};
 use crate::error::{Result, optional};
 use crate::metrics::MetricsSource;
+use crate::queries::ALL;
 use crate::view::chart::{self, Unit, sparkline};
 use crate::view::health::{self, Health};
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
 use crate::view::parts::{self, Tone, ago, count, empty, more, nothing, part, section, section_with};
 use crate::view::range;
-use crate::queries::ALL;
 
 /// Rows of a table. Those with a problem come first.
 const MAX_ROWS: usize = 30;

@@ -11,8 +11,8 @@ use super::data::file_name;
 use super::services::port;
 use crate::error::{Result, required};
 use crate::extract::Query;
-use crate::view::link::{Place, node_name, task_name};
 use crate::queries::{ALL, WANTED};
+use crate::view::link::{Place, node_name, task_name};
 
 const MAX_RESULTS: usize = 12;
 const ID_LENGTH: usize = 6;

@@ -18,14 +18,14 @@ use crate::actions::Action;
 use crate::error::{Result, optional};
 use crate::extract::{Query, Viewer};
 use crate::metrics::MetricsSource;
+use crate::need::Need;
+use crate::queries::ALL;
 use crate::view::chart::{self, Timeline, Unit};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::parts::{Tone, ago, empty, output, part, section, section_with, sentence, table};
 use crate::view::range::Window;
 use crate::view::{changes, link};
-use crate::need::Need;
-use crate::queries::ALL;
 
 const MAX_FAILURES: usize = 3;
 

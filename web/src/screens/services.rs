@@ -2,21 +2,21 @@
 
 use axum::Extension;
 use maud::{Markup, html};
-use skep_client::services::{ContainerSpecExt as _, ServiceSpecExt as _};
 use skep_client::Client;
+use skep_client::services::{ContainerSpecExt as _, ServiceSpecExt as _};
 use skep_model::history::{History, ServiceHistory};
 use skep_model::routes::HttpRoute;
 use skep_model::service::{Port, Service};
 
 use crate::error::{Result, optional};
 use crate::metrics::MetricsSource;
+use crate::queries::STACK_LABEL;
 use crate::view::chart::{self, Unit, sparkline};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
 use crate::view::parts::{self, count, empty, more, nothing};
 use crate::view::range;
-use crate::queries::STACK_LABEL;
 
 pub(super) const MAX_ROWS: usize = 200;
 const MAX_ADDRESSES: usize = 2;

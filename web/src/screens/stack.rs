@@ -5,15 +5,16 @@ use maud::{Markup, html};
 use skep_client::Client;
 use skep_client::revisions::ServiceHistories;
 use skep_client::services::ServiceSpecExt as _;
+use skep_model::revision::{DeploymentResult, RevisionDetails};
 use skep_model::routes::HttpRoute;
 use skep_model::service::Service;
 use skep_model::stack::StackDetails;
-use skep_model::revision::{DeploymentResult, RevisionDetails};
 
 use super::services;
 use crate::actions::Action;
 use crate::error::{Result, optional};
 use crate::metrics::MetricsSource;
+use crate::queries;
 use crate::view::changes::{self, origin};
 use crate::view::diagram::{self, Vertex};
 use crate::view::health::Health;
@@ -21,7 +22,6 @@ use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
 use crate::view::parts::{Badge, Tone, ago, bar, count, empty, output, section, sentence};
 use crate::view::range;
-use crate::queries;
 
 /// A larger diagram can't be read, and each service's history is a request.
 const MAX_SERVICES: usize = 40;

@@ -15,13 +15,13 @@ use skep_model::service::Service;
 use super::services::port;
 use crate::error::{Result, optional};
 use crate::metrics::MetricsSource;
+use crate::queries::ALL;
 use crate::view::chart::{self, Unit, sparkline};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
 use crate::view::parts::{Tone, ago, count, empty, more, nothing, part, section, sentence, table};
 use crate::view::range;
-use crate::queries::ALL;
 
 const MAX_ROWS: usize = 200;
 const MAX_MARKS: u64 = 8;

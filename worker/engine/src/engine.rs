@@ -13,6 +13,7 @@ use skep_runtime::Runtime;
 use tokio::sync::watch;
 
 use crate::container::state::ContainerEntry;
+use crate::container::tasks::TaskChanges;
 use crate::container::{Containers, Inner, Jobs, exec, health};
 use crate::error::Result;
 use crate::events::Observer;
@@ -25,7 +26,6 @@ use crate::network::settings::NetworkSettings;
 use crate::network::task_attachments::TaskAttachments;
 use crate::records::Records;
 use crate::volumes::{self, Volumes};
-use crate::container::tasks::TaskChanges;
 
 /// How long supervisors may take to end with the daemon.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -57,6 +57,8 @@ pub use container::logs::ContainerLog;
 pub use container::processes::{Process, ProcessMemory};
 pub use container::state::{ContainerInfo, RunState};
 pub use container::streams::Attachment;
+pub use container::tasks::admission::{check_http_port, check_image, missing_paths};
+pub use container::tasks::{Agent, HttpEndpoint, TaskContainer, Tasks, task_container_id};
 pub use container::update::Update;
 pub use container::{Containers, WaitCondition, spec};
 pub use engine::{Config, Engine};
@@ -73,8 +75,6 @@ pub use network::node::{NodeNetwork, SwarmAddresses};
 pub use network::record::{DEFAULT_NETWORK, NewAddresses, NewNetwork};
 pub use network::settings::{NetworkSettings, Pool};
 pub use skep_lifecycle::{Exit, Health, HealthStatus, Owner, Phase};
-pub use container::tasks::admission::{check_http_port, check_image, missing_paths};
-pub use container::tasks::{Agent, HttpEndpoint, TaskContainer, Tasks, task_container_id};
 pub use volumes::{
     ANONYMOUS_LABEL, ContentUsage, DRIVER as VOLUME_DRIVER, IncomingVolume, LastBackup, NewVolume, PresentVolume,
     StandbyStore, VOLUMES_LABEL, VolumeClaims, VolumeContent, VolumeInventory, VolumePlace, VolumeSnapshot, Volumes,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::{Answers, Probe};
 use crate::readiness::Readiness;
+use crate::{Answers, Probe};
 
 /// How a container's main process ended.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -49,9 +49,9 @@ pub use shim::protocol::Attach;
 pub use shim::shim_main;
 pub use shim::user_namespace::creating_as;
 pub use spec::{
-    Fence, ContainerSpec, Device, DeviceRate, Error as SpecError, FileSystem, Ids, InjectedFile, MAX_FILES_BYTES, MAX_LAYERS,
-    Mount, Names, Namespace, Namespaces, ProcessSpec, Propagation, Resources, Seccomp, Security, Streams, Tree, Ulimit,
-    valid_id,
+    ContainerSpec, Device, DeviceRate, Error as SpecError, Fence, FileSystem, Ids, InjectedFile, MAX_FILES_BYTES,
+    MAX_LAYERS, Mount, Names, Namespace, Namespaces, ProcessSpec, Propagation, Resources, Seccomp, Security, Streams,
+    Tree, Ulimit, valid_id,
 };
 pub use state::{Exit, Record};
 pub use usage::{DeviceUsage, Usage as Stats};

@@ -122,7 +122,7 @@ pub(crate) fn mount_overlay(
 /// # Errors
 /// The overlay can't be mounted.
 pub fn merge(layers: &[PathBuf], upper: &Path, work: &Path) -> io::Result<OwnedFd> {
-    on_own_thread("merge", || {
+    on_disposable_thread("merge", || {
         // SAFETY: the thread ends here, and the other threads keep their directories and mounts.
         unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS | UnshareFlags::NEWNS) }?;
         mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
@@ -137,7 +137,7 @@ pub fn merge(layers: &[PathBuf], upper: &Path, work: &Path) -> io::Result<OwnedF
 pub(crate) fn plain_root(pid: i32) -> io::Result<OwnedFd> {
     let namespace = open(format!("/proc/{pid}/ns/mnt"), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
     let root = open(format!("/proc/{pid}/root"), OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    on_own_thread("root", || {
+    on_disposable_thread("root", || {
         // SAFETY: the thread ends here, and the other threads keep their directories.
         unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS) }?;
         // A mount can only be cloned in its own mount namespace.
@@ -158,7 +158,7 @@ pub fn renew_file_mount(pid: i32, source: &Path, target: &Path, read_only: bool)
     let tree = detached(source, if read_only { libc::MOUNT_ATTR_RDONLY } else { 0 })?;
     let wanted = rustix::fs::fstat(&tree)?;
     let find = || open(target, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
-    on_own_thread("mount", || {
+    on_disposable_thread("mount", || {
         // SAFETY: the thread ends here, and the other threads keep their directories.
         unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS) }?;
         // From here on, paths start at the container's root.
@@ -175,7 +175,7 @@ pub fn renew_file_mount(pid: i32, source: &Path, target: &Path, read_only: bool)
 }
 
 /// Runs work that changes the namespaces or the ids of its thread, so that the daemon's other threads keep theirs.
-pub(crate) fn on_own_thread<T: Send>(name: &str, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(crate) fn on_disposable_thread<T: Send>(name: &str, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name(name.into()).spawn_scoped(scope, work)?;
         thread.join().unwrap_or_else(|_| Err(io::Error::other(format!("the thread {name:?} panicked"))))

@@ -21,10 +21,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::assignments::Assignments;
+use crate::floating_voter;
 use crate::state::WorkerState;
 use hook::HookRun;
 use votes::{Tally, Votes};
-use crate::floating_voter;
 
 /// The time between two renewals, and between two checks of the router.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -10,8 +10,8 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use crate::copy::{attributes, times};
-use crate::{Owner, root};
 use crate::root::MAX_DEPTH;
+use crate::{Owner, root};
 
 /// Marks a directory of an overlay layer that hides the one below it.
 const OPAQUE: &str = "trusted.overlay.opaque";

@@ -2,12 +2,12 @@
 //! read as Compose reads it, also where another reading would be more natural: users have tried their files with
 //! Compose.
 
+pub(crate) mod cost;
 pub(crate) mod env_file;
 mod scalars;
 pub(crate) mod variables;
 pub(crate) mod words;
 pub(crate) mod yaml;
-pub(crate) mod cost;
 
 use std::collections::BTreeMap;
 

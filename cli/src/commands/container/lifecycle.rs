@@ -1,9 +1,9 @@
 //! The commands for containers that also exist without `container`: `skep run`, `exec`, `stop` and others.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::ffi::OsString;
 
 use anyhow::{Result, bail, ensure};
 use clap::Subcommand;

@@ -10,8 +10,8 @@ mod stats;
 mod top;
 mod usage;
 
-use std::process::ExitCode;
 use std::ffi::OsString;
+use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Subcommand;

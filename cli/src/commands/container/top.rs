@@ -1,7 +1,7 @@
 //! `skep top` without a container: interactive on a terminal, and otherwise the table of `skep stats`.
 
-use std::io::IsTerminal;
 use std::ffi::OsString;
+use std::io::IsTerminal;
 
 use anyhow::{Context, Result};
 use skep_client::Client;

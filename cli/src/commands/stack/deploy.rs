@@ -10,8 +10,10 @@ use skep_client::Client;
 use skep_client::services::ContainerSpecExt;
 use skep_common::Hinted;
 use skep_compose::Converted;
-use skep_model::stack::{DeployAnswer, DeployDecision, DeployOptions, DeployRequest, Document, OnFailure, RollbackRequest};
 use skep_model::revision::StackAction;
+use skep_model::stack::{
+    DeployAnswer, DeployDecision, DeployOptions, DeployRequest, Document, OnFailure, RollbackRequest,
+};
 
 use super::files::ComposeFlags;
 use super::plan::{self, Detail};

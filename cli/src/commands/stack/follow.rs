@@ -7,9 +7,9 @@ use skep_client::Client;
 use skep_common::Hinted;
 use skep_common::phrases::{commit_not_deployed, short_commit};
 use skep_model::conditions::{ConditionKind, Severity};
+use skep_model::revision::DeploymentResult;
 use skep_model::source::{FollowRequest, FollowSettings, SourceDetails};
 use tokio::time::{sleep, timeout};
-use skep_model::revision::DeploymentResult;
 
 use super::watch;
 use crate::flags::parse;

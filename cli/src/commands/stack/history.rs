@@ -4,9 +4,9 @@ use anyhow::Result;
 use skep_client::Client;
 use skep_client::revisions::ServiceHistories;
 use skep_model::conditions::SubjectKind;
+use skep_model::revision::{DeploymentResult, RevisionDetails};
 use skep_model::source::SourceDetails;
 use skep_model::stack::StackDetails;
-use skep_model::revision::{DeploymentResult, RevisionDetails};
 
 use super::plan;
 use crate::ui::output::{self, ListArgs};

@@ -2,8 +2,8 @@
 
 use serde_json::json;
 use skep_client::revisions::{self, IMAGE, IMAGE_ID, REPLICA_COUNT};
-use skep_model::stack::DeployAnswer;
 use skep_model::revision::{RevisionDetails, StackAction, StackChange};
+use skep_model::stack::DeployAnswer;
 
 use crate::ui::changes::{self, Difference, differences};
 use crate::ui::human;
@@ -101,7 +101,7 @@ fn added(path: &str, after: String) -> Difference {
 
 #[cfg(test)]
 mod tests {
-    use skep_model::revision::StackObjectKind::{Network, Secret, Service, self};
+    use skep_model::revision::StackObjectKind::{self, Network, Secret, Service};
 
     use super::*;
 

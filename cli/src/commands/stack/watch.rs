@@ -8,8 +8,8 @@ use skep_client::{Client, OrNone};
 use skep_common::Hinted;
 use skep_model::conditions::ConditionKind::{Starting, Updating};
 use skep_model::conditions::Severity;
-use skep_model::stack::{StackDetails, StackProgress};
 use skep_model::revision::{DeploymentResult, RevisionDetails};
+use skep_model::stack::{StackDetails, StackProgress};
 
 use crate::ui::bars::Bars;
 use crate::ui::progress::display::{Display, Status};

@@ -16,6 +16,7 @@ pub mod import;
 pub mod moves;
 pub mod notifications;
 pub mod recovery;
+pub mod revision;
 pub mod routes;
 pub mod service;
 pub mod source;
@@ -25,7 +26,6 @@ pub mod swarm;
 pub mod task;
 pub mod usage;
 pub mod volume;
-pub mod revision;
 
 pub use bollard_stubs::models as docker;
 use serde::{Deserialize, Serialize};

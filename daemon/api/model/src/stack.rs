@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::docker;
-use crate::source::SourceDetails;
 use crate::revision::{RevisionDetails, StackChange};
+use crate::source::SourceDetails;
 
 /// An application, with the names that its objects have in the cluster. It has only the objects that belong to the
 /// stack: any other network, secret or config that a service names has to exist. The managers add the label with the

@@ -21,9 +21,9 @@ use crate::backends::Authority;
 use crate::protocol::caller::{Caller, ClientOrigin};
 use crate::protocol::clock;
 use crate::protocol::query::parameter;
-use crate::{ApiError, Swarm};
 use crate::protocol::route::{Access, On};
 use crate::protocol::target::Target;
+use crate::{ApiError, Swarm};
 
 /// The most entries that wait for a leader.
 const MAX_WAITING: usize = 2000;

@@ -22,11 +22,11 @@ use super::budget::{self, RequestTurn};
 use super::limited::Limiter;
 use crate::backends::Authority;
 use crate::protocol::caller::{Caller, ClientOrigin};
-use crate::protocol::lists::ListTurns;
-use crate::{ApiError, Swarm};
-use crate::protocol::route::{On, Route};
 use crate::protocol::connection::ConnectionHandle;
+use crate::protocol::lists::ListTurns;
+use crate::protocol::route::{On, Route};
 use crate::protocol::target::Target;
+use crate::{ApiError, Swarm};
 
 /// How often the credentials of open connections are checked. A connection ends at the second check that fails, so that
 /// the request which revokes its own token gets an answer.

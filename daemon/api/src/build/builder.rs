@@ -26,9 +26,9 @@ use super::download::download;
 use super::git;
 use super::owner::BuildOwner;
 use crate::backends::Upload;
+use crate::build::buildkit::active::ActiveBuilds;
 use crate::protocol::pipe;
 use crate::{ApiError, Images};
-use crate::build::buildkit::active::ActiveBuilds;
 
 /// The daemon's memory for the build of an administrator, whose Dockerfile may be foreign, too.
 const MAX_BYTES: usize = 512 << 20;

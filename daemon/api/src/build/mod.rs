@@ -1,13 +1,13 @@
 //! `/build` and `/build/prune`: builds for clients without BuildKit, and the build cache.
 
 pub(crate) mod builder;
+pub(crate) mod buildkit;
 pub(crate) mod client;
 mod download;
 pub(crate) mod git;
 pub(super) mod options;
 mod owner;
 mod transcript;
-pub(crate) mod buildkit;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -29,6 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::images::SharedBody;
 use super::{ApiError, EventKind};
+use crate::build::buildkit::query;
 use crate::protocol::caller::Caller;
 use crate::protocol::clock;
 use crate::protocol::params::Params;
@@ -36,7 +37,6 @@ use crate::protocol::stream::{error_line, json_stream};
 use builder::Builder;
 use client::{BuildClient, StoredCredentials};
 use transcript::Transcript;
-use crate::build::buildkit::query;
 
 /// Maximum bytes of output that are buffered for a slow client. Further output is dropped.
 const MAX_UNREAD: usize = 64 << 20;

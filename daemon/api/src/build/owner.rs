@@ -7,10 +7,10 @@ use skep_common::reach::Reach;
 use skep_image::Reference;
 
 use super::client::BuildClient;
+use crate::admission;
 use crate::protocol::caller::Caller;
 use crate::protocol::params::Params;
 use crate::{ApiError, Images};
-use crate::admission;
 
 /// The stack and the limits of a build.
 #[derive(Clone, Default)]

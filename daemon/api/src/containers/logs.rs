@@ -25,8 +25,8 @@ use crate::backends::{BoxStream, TaskLogs};
 use crate::protocol::caller::Caller;
 use crate::protocol::clock;
 use crate::protocol::params::{Params, Path, RESERVED};
-use crate::{ApiError, ApiVersion, Swarm};
 use crate::swarm_handle::NodeSwarm;
+use crate::{ApiError, ApiVersion, Swarm};
 
 /// Since this version, multiplexed and raw logs have different media types.
 const MEDIA_TYPES_SINCE: ApiVersion = ApiVersion(1, 42);

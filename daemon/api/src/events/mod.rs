@@ -10,9 +10,9 @@ use axum::extract::State;
 use axum::response::Response;
 use futures::StreamExt;
 use serde_json::{Value, json};
+use skep_image::reference::Parts;
 use skep_proto::time::UnixTime;
 use tokio_util::sync::CancellationToken;
-use skep_image::reference::Parts;
 
 use super::backends::BoxStream;
 use super::{ApiError, Event, EventHub, EventKind, Scope};

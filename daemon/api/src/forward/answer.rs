@@ -29,8 +29,8 @@ use super::forwarder::Forwarder;
 use crate::ApiError;
 use crate::backends::EngineNode;
 use crate::protocol::query::parameter;
-use crate::protocol::target::Target;
 use crate::protocol::route::{Forwarding, Reply, Route, TimeLimit};
+use crate::protocol::target::Target;
 
 /// The statuses of errors that a node's API has. Clients react to others, such as redirects, with further requests.
 const ERRORS: [u16; 9] = [400, 403, 404, 408, 409, 413, 500, 501, 503];

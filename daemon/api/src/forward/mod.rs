@@ -31,13 +31,13 @@ use crate::backends::{EngineNode, OtherNodes, RepositoryUse};
 use crate::protocol::body::JsonBody;
 use crate::protocol::clock;
 use crate::protocol::query::{parameter, set_parameter, take_filter, with_path};
+use crate::protocol::route::{Forwarding, Merged, Reply, Route};
+use crate::protocol::target::{Target, split_container};
 use crate::volumes::backups;
 use crate::{ApiError, ApiVersion};
 use connection::forward;
 use entries::is_id;
 use forwarder::{ExecNodes, Forwarder, SilentNodes};
-use crate::protocol::target::{Target, split_container};
-use crate::protocol::route::{Forwarding, Merged, Reply, Route};
 
 /// The value of the filter `scope` that selects the containers of all nodes. Lists accept `swarm` too, but for events
 /// Docker has given that value another meaning.

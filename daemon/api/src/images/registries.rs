@@ -8,14 +8,14 @@ use http::{HeaderMap, StatusCode};
 use serde_json::{Value, json};
 use skep_registry::{Credentials, Update};
 
+use crate::admission;
 use crate::backends::BoxStream;
 use crate::protocol::body::JsonBody;
 use crate::protocol::caller::Caller;
 use crate::protocol::params::{Params, Path};
+use crate::protocol::registry_auth::{auth, credentials};
 use crate::protocol::stream::{error_line, json_stream};
 use crate::{ApiError, Images};
-use crate::protocol::registry_auth::{auth, credentials};
-use crate::admission;
 
 /// Default number of search results.
 const DEFAULT_SEARCH_LIMIT: u64 = 25;

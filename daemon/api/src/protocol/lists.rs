@@ -19,8 +19,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tower::ServiceExt as _;
 
 use crate::ApiError;
-use crate::protocol::route::{Route, Verb};
 use crate::protocol::connection::ConnectionHandle;
+use crate::protocol::route::{Route, Verb};
 
 /// The lists that grow with the cluster.
 const PATHS: [&str; 6] = ["/tasks", "/services", "/nodes", "/networks", "/secrets", "/configs"];

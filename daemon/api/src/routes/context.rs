@@ -12,8 +12,8 @@ use crate::Gate;
 use crate::backends::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
 use crate::build::builder::Builder;
 use crate::containers::Containers;
-use crate::{EventHub, Images, UsageHistory};
 use crate::swarm_handle::NodeSwarm;
+use crate::{EventHub, Images, UsageHistory};
 
 /// A context as the state of a router, which clones it several times for each request.
 pub(super) struct SharedContext<T>(Arc<T>);

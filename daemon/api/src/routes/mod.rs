@@ -4,8 +4,8 @@
 mod context;
 #[cfg(test)]
 mod reference;
-mod table;
 mod row;
+mod table;
 #[cfg(test)]
 mod tests;
 
@@ -18,11 +18,11 @@ use tokio_util::sync::CancellationToken;
 use crate::backends::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
 use crate::build::builder::Builder;
 use crate::containers::Containers;
-use crate::{Binary, EventHub, Gate, Images, MetricsState, Swarm, UsageHistory};
-use context::{AccessContext, EngineContext, RecoveryContext, SwarmContext};
 use crate::protocol::route::Route;
 use crate::routes::row::Row;
 use crate::swarm_handle::NodeSwarm;
+use crate::{Binary, EventHub, Gate, Images, MetricsState, Swarm, UsageHistory};
+use context::{AccessContext, EngineContext, RecoveryContext, SwarmContext};
 
 /// Routes whose handlers have their state.
 #[derive(Clone, Debug, Default)]

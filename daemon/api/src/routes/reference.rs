@@ -11,9 +11,9 @@ use skep_model::ErrorBody;
 use utoipa::OpenApi;
 
 use super::table;
-use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm, system, volumes};
 use crate::protocol::route::{Forwarding, Merged, On, Route};
 use crate::protocol::target::{PathPattern, pattern};
+use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm, system, volumes};
 
 /// The routes that Skep has in addition to those of the Docker Engine API.
 #[derive(OpenApi)]

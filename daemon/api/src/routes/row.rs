@@ -1,7 +1,7 @@
 //! A row of the table: a route with its handler. The router gets its handlers only from rows.
 
 use axum::handler::Handler;
-use axum::routing::{MethodRouter, self};
+use axum::routing::{self, MethodRouter};
 
 use crate::protocol::route::{Access, Forwarding, Route, Verb};
 

@@ -11,23 +11,28 @@ use tokio_util::sync::CancellationToken;
 use super::context::{AccessContext, EngineContext, RecoveryContext, SharedContext, SwarmContext};
 use crate::access::handlers as access;
 use crate::backends::NodeInfo;
+use crate::build::buildkit;
 use crate::containers::{archive, attach, exec, lifecycle, logs, port_forward, stats, top};
 use crate::images::{commit, registries};
+use crate::protocol::route::Access::{Administration, Change, Delegation, ExecAndFiles, Following, Logs, Read};
+use crate::protocol::route::Forwarding::{Container, ContainerInBody, Exec, Merged, Never, Node, OwnContainer, Volume};
+use crate::protocol::route::Merged::{Containers, Events, History, Usage, Volumes};
+use crate::protocol::route::On;
+use crate::protocol::route::Reply::{
+    Bytes, ContainerDetails, Details, Json, JsonLines, NewExec, Report, ReportLines, VolumeDetails,
+};
+use crate::protocol::route::TimeLimit::{Client, Quick, Work};
+use crate::protocol::route::Verb::{Any, Delete, Get, Head, Post, Put};
+use crate::routes::row::{Row, docker, skep};
 use crate::secrets_configs::{configs, secrets};
 use crate::services::host_names;
 use crate::swarm::{backup, changes, conditions, import, notifications, recovery};
 use crate::system::{binary, certificate, info, metrics, ping, unsupported, usage, version};
 use crate::volumes::backups;
-use crate::{Binary, EventHub, MetricsState, build, containers, events, images, networks, nodes, services, stacks, swarm, system, tasks, volumes};
-use crate::protocol::route::Merged::{Containers, Events, History, Usage, Volumes};
-use crate::protocol::route::Reply::{Bytes, ContainerDetails, Details, Json, JsonLines, NewExec, Report, ReportLines, VolumeDetails};
-use crate::protocol::route::Access::{Administration, Change, Delegation, ExecAndFiles, Following, Logs, Read};
-use crate::protocol::route::Verb::{Any, Delete, Get, Head, Post, Put};
-use crate::protocol::route::TimeLimit::{Client, Quick, Work};
-use crate::protocol::route::Forwarding::{Container, ContainerInBody, Exec, Merged, Never, Node, OwnContainer, Volume};
-use crate::routes::row::{Row, docker, skep};
-use crate::protocol::route::On;
-use crate::build::buildkit;
+use crate::{
+    Binary, EventHub, MetricsState, build, containers, events, images, networks, nodes, services, stacks, swarm,
+    system, tasks, volumes,
+};
 
 pub(super) fn node() -> Vec<Row<Arc<dyn NodeInfo>>> {
     vec![

@@ -4,8 +4,8 @@ use axum::Router;
 use http::Method;
 
 use super::table;
-use crate::protocol::target::Target;
 use crate::protocol::route::{Access, Forwarding, Reply, Verb};
+use crate::protocol::target::Target;
 
 #[test]
 fn the_router_accepts_all_routes() {

@@ -12,10 +12,10 @@ use skep_image::Reference;
 use skep_model::service::Revision;
 use skep_proto::v1;
 
-use crate::backends::{ImageResolver, ResolvedImage};
-use crate::{ApiError, Swarm};
-use crate::protocol::registry_auth;
 use crate::admission;
+use crate::backends::{ImageResolver, ResolvedImage};
+use crate::protocol::registry_auth;
+use crate::{ApiError, Swarm};
 
 /// How the name of an image is resolved.
 #[derive(Clone, Copy, Default)]

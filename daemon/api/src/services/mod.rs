@@ -20,12 +20,12 @@ use skep_proto::v1;
 
 use super::backends::ImageResolver;
 use super::{ApiError, Swarm, convert, networks};
+use crate::admission;
 use crate::protocol::body::{JsonBody, OptionalJson, SortedJson, json_list};
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::warning::with_warning;
 use crate::services::image::{self as service_image, NameLookup};
-use crate::admission;
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 

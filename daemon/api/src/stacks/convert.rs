@@ -1,9 +1,12 @@
 //! Converts the requests and answers of stacks. Pure.
 
-use skep_model::source::{FollowSettings, SourceDetails};
-use skep_model::stack::{DependencyCondition, DeployAnswer, DeployDecision, DeployOptions, Document, ServiceDependency, StackDetails, StackProgress};
-use skep_proto::v1;
 use skep_model::revision::{DeploymentResult, RevisionDetails, StackAction, StackChange, StackObjectKind};
+use skep_model::source::{FollowSettings, SourceDetails};
+use skep_model::stack::{
+    DependencyCondition, DeployAnswer, DeployDecision, DeployOptions, Document, ServiceDependency, StackDetails,
+    StackProgress,
+};
+use skep_proto::v1;
 
 use crate::ApiError;
 use crate::convert::{Error, network, secret, service};

@@ -12,17 +12,17 @@ use axum::extract::State;
 use axum::response::Response;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue, StatusCode};
+use skep_model::revision::StackObjectKind;
 use skep_model::stack::{DeployAnswer, DeployRequest, DocumentService, RollbackRequest, StackDetails, StackRemoval};
 use skep_proto::v1;
 use tonic::Request;
-use skep_model::revision::StackObjectKind;
 
+use crate::admission;
 use crate::backends::ImageResolver;
 use crate::protocol::body::{JsonBody, LargeJson, SortedJson};
 use crate::protocol::params::Path;
 use crate::protocol::warning::with_warning;
 use crate::{ApiError, Swarm, services};
-use crate::admission;
 
 /// The number of services whose images and ports are looked up at the same time.
 const PARALLEL_LOOKUPS: usize = 16;

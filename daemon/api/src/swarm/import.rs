@@ -14,10 +14,10 @@ use skep_model::import::{ImportRequest, Imported, ImportedObject, ImportedSwarm,
 use skep_proto::v1;
 
 use crate::backends::{Addresses, Import, Init};
+use crate::convert::unlock_key;
 use crate::protocol::body::SortedJson;
 use crate::protocol::json::{self, UnknownFields};
 use crate::{ApiError, Images, Swarm, convert, swarm};
-use crate::convert::unlock_key;
 
 /// Size limit of the body in bytes: secrets and configs of a large swarm.
 const MAX_BODY: usize = 256 << 20;

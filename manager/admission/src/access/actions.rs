@@ -48,7 +48,8 @@ impl Permit {
             }
         }
         let mounts = task.container.iter_mut().flat_map(|container| &mut container.mounts);
-        for mount in mounts.filter(|mount| mount.r#type() == MountType::Volume && has_prefix(&mount.source, stack, "_")) {
+        for mount in mounts.filter(|mount| mount.r#type() == MountType::Volume && has_prefix(&mount.source, stack, "_"))
+        {
             mount
                 .volume
                 .get_or_insert_default()
@@ -105,13 +106,16 @@ impl Permit {
     /// Refuses to write to a volume of a task with more rights, which may run what it finds there. `own`: the name of
     /// the service that gets this task. It may still have an object whose grant was taken back.
     fn check_fed_services(&self, owners: &Owners<'_>, task: &TaskSpec, own: &str) -> Result<(), Denial> {
-        let written = task.container().mounts.iter().filter(|mount| mount.r#type() == MountType::Volume && !mount.read_only);
+        let written =
+            task.container().mounts.iter().filter(|mount| mount.r#type() == MountType::Volume && !mount.read_only);
         let is_granted = |name: &str| owners.is_granted(GrantKind::Volume, |granted| granted == name);
         let names: Vec<_> = written.map(|mount| mount.source.as_str()).filter(|name| !is_granted(name)).collect();
         if names.is_empty() {
             return Ok(());
         }
-        for service in self.state.services().filter(|service| service.spec().annotations().stack() == Some(owners.stack)) {
+        for service in
+            self.state.services().filter(|service| service.spec().annotations().stack() == Some(owners.stack))
+        {
             for other in &possible_tasks(&self.state, service) {
                 if let Some(name) = names.iter().find(|name| volume_names(other).any(|used| may_be_equal(name, used)))
                     && (self.has_node_rights(other, owners.stack)
@@ -168,8 +172,13 @@ impl Permit {
 
     /// Refuses to renew the certificate of a host name that none of the caller's stacks has.
     pub fn check_renewal(&self, host: &str) -> Result<(), Denial> {
-        let own = self.state.services().map(|service| service.spec()).filter(|spec| self.sees_values(spec.annotations().stack()));
-        let is_own = own.filter_map(ServiceSpec::http).any(|http| http.addresses().any(|address| address.host.as_str() == host));
+        let own = self
+            .state
+            .services()
+            .map(|service| service.spec())
+            .filter(|spec| self.sees_values(spec.annotations().stack()));
+        let is_own =
+            own.filter_map(ServiceSpec::http).any(|http| http.addresses().any(|address| address.host.as_str() == host));
         if is_own { Ok(()) } else { Err(Denial::Hidden(format!("no service of your stacks has the name {host:.253}"))) }
     }
 

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use skep_domain::round::draft::PROVISIONAL;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Object, Rights, StackGrants, action, object};
 use skep_state::State;
-use skep_domain::round::draft::PROVISIONAL;
 
 use super::denial::Denial;
 use super::owners::{controlled_stacks, named_stacks};
@@ -20,9 +20,11 @@ use super::{quotas, records};
 pub fn admit(state: &State, rights: Option<&Rights>, actions: &mut Vec<Action>) -> Result<(), Denial> {
     rights.map_or(Ok(()), |rights| Permit::new(state, rights).check_actions(actions))?;
     // Like `exec`, a one-off task deploys nothing.
-    let is_one_off = |object: &object::Kind| matches!(object, object::Kind::Service(service) if service.one_off().is_some());
+    let is_one_off =
+        |object: &object::Kind| matches!(object, object::Kind::Service(service) if service.one_off().is_some());
     let by_token = rights.is_some() && !objects(actions).all(|object| is_one_off(object));
-    let mut stacks: BTreeSet<String> = objects(actions).filter_map(|object| changed_stack(object)).map(str::to_owned).collect();
+    let mut stacks: BTreeSet<String> =
+        objects(actions).filter_map(|object| changed_stack(object)).map(str::to_owned).collect();
     stacks.retain(|stack| by_token || records::record(state, stack).meta.is_some());
     if !stacks.is_empty() {
         let mut after = state.clone();
@@ -82,9 +84,13 @@ fn unused_marks(state: &State, changed: &BTreeSet<String>) -> Vec<Action> {
         .chain(state.networks().map(|network| network.spec().annotations()))
         .chain(state.secrets().map(|secret| secret.spec().annotations()))
         .chain(state.configs().map(|config| config.spec().annotations()));
-    let recorded = state.stacks().map(|stack| &stack.id).chain(state.volumes().map(|volume| &volume.stack)).chain(changed);
-    let used: BTreeSet<&str> =
-        labelled.filter_map(|annotations| annotations.stack()).chain(recorded.map(String::as_str)).chain(named_stacks(state)).collect();
+    let recorded =
+        state.stacks().map(|stack| &stack.id).chain(state.volumes().map(|volume| &volume.stack)).chain(changed);
+    let used: BTreeSet<&str> = labelled
+        .filter_map(|annotations| annotations.stack())
+        .chain(recorded.map(String::as_str))
+        .chain(named_stacks(state))
+        .collect();
     let unused = state.all_stack_grants().filter(|grants| grants.restricted && !used.contains(grants.id.as_str()));
     unused
         .take(MAX_REMOVED)

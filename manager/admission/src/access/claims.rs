@@ -110,9 +110,11 @@ impl Owners<'_> {
 
     /// On a network with other stacks, a name could draw their requests, or pass their lists of callers.
     fn check_aliases(&self, spec: &ServiceSpec) -> Result<(), Denial> {
-        let networks = spec.task().networks.iter().filter_map(|attachment| self.state.find_network(&attachment.target).ok());
-        let mut shared =
-            networks.filter(|network| network.spec().annotations().stack() != Some(self.stack) || self.is_used_by_other_stacks(network));
+        let networks =
+            spec.task().networks.iter().filter_map(|attachment| self.state.find_network(&attachment.target).ok());
+        let mut shared = networks.filter(|network| {
+            network.spec().annotations().stack() != Some(self.stack) || self.is_used_by_other_stacks(network)
+        });
         shared.try_for_each(|network| {
             let Some(name) = self.misleading_name(spec, &network) else { return Ok(()) };
             let what = format!("the alias, host name or group {name} on the shared network {}", network.name());
@@ -146,8 +148,11 @@ impl Owners<'_> {
         let networks = |spec: &ServiceSpec| -> Vec<String> {
             let is_on_ingress = spec.task_http_port().is_some()
                 || spec.endpoint().ports.iter().any(|port| port.mode() == PublishMode::Ingress);
-            let attached =
-                spec.task().networks.iter().filter_map(|attachment| Some(self.state.find_network(&attachment.target).ok()?.id.clone()));
+            let attached = spec
+                .task()
+                .networks
+                .iter()
+                .filter_map(|attachment| Some(self.state.find_network(&attachment.target).ok()?.id.clone()));
             attached.chain(is_on_ingress.then(String::new)).collect()
         };
         let (own, mut names) = (networks(spec), GROUPS.read(&spec.annotations().labels).unwrap_or_default().0);
@@ -193,8 +198,8 @@ impl Owners<'_> {
             .foreign_specs()
             .filter_map(ServiceSpec::http)
             .any(|http| http.addresses().any(|address| overlaps(&address.host)));
-        let is_reserved =
-            self.is_granted_to_other(GrantKind::Host, |text| HostName::parse(text).is_ok_and(|granted| overlaps(&granted)));
+        let is_reserved = self
+            .is_granted_to_other(GrantKind::Host, |text| HostName::parse(text).is_ok_and(|granted| overlaps(&granted)));
         // A granted wildcard does not include the names below it that other stacks have.
         let is_free = !is_used && !is_reserved && !host.is_wildcard();
         let is_exact = |other: &str| other == host.as_str();

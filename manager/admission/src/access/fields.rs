@@ -7,12 +7,12 @@ use std::fmt::Display;
 
 use skep_common::labels::{self, Labels, ServiceSettings};
 use skep_common::reach::is_node_only;
+use skep_domain::defaults::MAX_PREFERENCES;
 use skep_proto::v1::{
     ContainerSpec, DnsConfig, Driver, EndpointSpec, Ipam, Mount, MountType, NetworkAttachmentConfig, NetworkSpec,
     Placement, PortConfig, Privileges, ResourceRequirements, ServiceSpec, TaskSpec, VolumeOptions,
 };
 use skep_proto::{HOST_NETWORK, STACK_LABEL, network};
-use skep_domain::defaults::MAX_PREFERENCES;
 
 use super::denial::Denial;
 

@@ -76,12 +76,17 @@ fn revoke(state: &State, next: &mut StackGrants) -> Result<(), AccessError> {
 fn check_present_users(state: &State, stack: &str, grant: &Grant) -> Result<(), AccessError> {
     let (kind, value) = (grant.kind(), grant.value.as_str());
     let uses = |spec: &&ServiceSpec| match kind {
-        GrantKind::Host => spec.http().is_some_and(|http| http.addresses().any(|address| address.host.as_str() == value)),
+        GrantKind::Host => {
+            spec.http().is_some_and(|http| http.addresses().any(|address| address.host.as_str() == value))
+        }
         GrantKind::Port => spec.endpoint().ports.iter().any(|port| port.published_port.to_string() == value),
         GrantKind::Network | GrantKind::Image | GrantKind::Volume | GrantKind::Reach => false,
     };
-    let mut users =
-        state.services().flat_map(|service| possible_specs(service)).filter(uses).filter_map(|spec| spec.annotations().stack());
+    let mut users = state
+        .services()
+        .flat_map(|service| possible_specs(service))
+        .filter(uses)
+        .filter_map(|spec| spec.annotations().stack());
     let would_lose = |other: &&str| {
         *other != stack
             && has_deploy_tokens(state, other)
@@ -108,7 +113,9 @@ fn normalised(grant: &Grant) -> Result<Grant, AccessError> {
             (tagged_name(text).strip_suffix(":latest").map(str::to_owned), "use a name without a tag; it may end in *")
         }
         GrantKind::Network | GrantKind::Volume => (Some(text.to_owned()), "use its full name"),
-        GrantKind::Reach => (Destination::parse(text).map(|destination| destination.to_string()), "use metadata or nodes:PORT"),
+        GrantKind::Reach => {
+            (Destination::parse(text).map(|destination| destination.to_string()), "use metadata or nodes:PORT")
+        }
     };
     let value =
         value.filter(|value| (1..=MAX_VALUE).contains(&value.len()) && value.chars().all(|c| c.is_ascii_graphic()));

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use skep_common::reach::is_node_only;
+use skep_domain::tags::registry_host;
 use skep_proto::image::{self, tagged_name};
 use skep_proto::v1::{ContainerSpec, GrantKind, ImageTrust, NamedImage, ServiceSpec};
 use skep_state::State;
-use skep_domain::tags::registry_host;
 
 use super::denial::{Denial, Right};
 use super::owners::{Owners, has_deploy_tokens, has_prefix, is_granted};
@@ -111,14 +111,19 @@ impl Owners<'_> {
         // Under another name, a build would be read, or would stand in for the image of that name.
         let is_recorded = self.images_named(&name).any(has_digest);
         let is_renamed = !is_recorded
-            && self.state.image_names().flat_map(|known| known.images()).any(|named| !named.in_registry && has_digest(named));
+            && self
+                .state
+                .image_names()
+                .flat_map(|known| known.images())
+                .any(|named| !named.in_registry && has_digest(named));
         if self.lacks_image_grant(&name) || is_renamed {
             return Err(missing(self.stack, GrantKind::Image, &name));
         }
         let is_built =
             self.images_named(&name).next().is_some() && self.images_named(&name).all(|image| !image.in_registry);
         let is_private = || {
-            self.images_named(&name).any(|named| named.in_registry && !named.stack.is_empty() && named.stack != self.stack)
+            self.images_named(&name)
+                .any(|named| named.in_registry && !named.stack.is_empty() && named.stack != self.stack)
                 || self
                     .foreign_specs()
                     .flat_map(images)
@@ -169,7 +174,8 @@ impl Owners<'_> {
     /// A name decides what all stacks run under it, so a build gets only names that no other stack can mean.
     fn check_new_image(&self, name: &str) -> Result<(), Denial> {
         let name = repository(name);
-        let built = self.state.image_names().filter(|known| known.images().any(|named| named.token_stack == self.stack));
+        let built =
+            self.state.image_names().filter(|known| known.images().any(|named| named.token_stack == self.stack));
         let built: BTreeSet<String> = built.map(|known| repository(&known.id)).collect();
         if built.len() >= MAX_REPOSITORIES && !built.contains(&name) {
             let what = format_args!("a build with more than {MAX_REPOSITORIES} image names in stack {}", self.stack);
@@ -220,7 +226,8 @@ pub(super) fn is_image_granted(state: &State, stack: &str, name: &str) -> bool {
 
 fn is_of_nodes(state: &State, address: IpAddr) -> bool {
     is_node_only(address)
-        || skep_domain::routing::floating::of(state).is_some_and(|floating| floating.address.parse() == Ok(address.to_canonical()))
+        || skep_domain::routing::floating::of(state)
+            .is_some_and(|floating| floating.address.parse() == Ok(address.to_canonical()))
         || state.nodes().any(|node| skep_domain::nodes::addresses(node).contains(&address.to_canonical()))
 }
 
@@ -239,7 +246,8 @@ pub fn image_trust(state: &State, pinned: &str) -> ImageTrust {
         .chain(revisions.flat_map(|part| &part.services).map(|service| service.spec()))
         .flat_map(images)
         .any(|used| image::digest(&used) == Some(digest) && repository(&used.image) == name);
-    let is_built = images_named(state, &name).any(|named| !named.in_registry && (named.digest == digest || named.id == digest));
+    let is_built =
+        images_named(state, &name).any(|named| !named.in_registry && (named.digest == digest || named.id == digest));
     let uses_grant = |spec: &ServiceSpec| {
         spec.annotations().stack().is_some_and(|stack| is_image_granted(state, stack, &name))
             && images(spec).iter().any(|used| repository(&used.image) == name)

@@ -39,15 +39,18 @@ impl Permit {
     pub fn resolve(&self, kind: ObjectKind, reference: &str, right: Right) -> Result<Resolved, Denial> {
         let state = &self.state;
         let found = match kind {
-            ObjectKind::Service => {
-                state.find_service(reference).ok().map(|service| Resolved::new(&service.id, service.spec().annotations()))
-            }
-            ObjectKind::Secret => {
-                state.find_secret(reference).ok().map(|service| Resolved::new(&service.id, service.spec().annotations()))
-            }
-            ObjectKind::Config => {
-                state.find_config(reference).ok().map(|service| Resolved::new(&service.id, service.spec().annotations()))
-            }
+            ObjectKind::Service => state
+                .find_service(reference)
+                .ok()
+                .map(|service| Resolved::new(&service.id, service.spec().annotations())),
+            ObjectKind::Secret => state
+                .find_secret(reference)
+                .ok()
+                .map(|service| Resolved::new(&service.id, service.spec().annotations())),
+            ObjectKind::Config => state
+                .find_config(reference)
+                .ok()
+                .map(|service| Resolved::new(&service.id, service.spec().annotations())),
             ObjectKind::Task => {
                 state.find_task(reference).ok().map(|task| Resolved { id: task.id.clone(), ..self.container_of(&task) })
             }
@@ -113,7 +116,8 @@ impl Permit {
     /// Services with ports have addresses on the ingress network, so all callers see it. They also see one that their
     /// services use, so that they can leave it after the end of its grant.
     pub(super) fn sees_network(&self, network: &Network) -> bool {
-        let mut own = self.state.services().map(|service| service.spec()).filter(|spec| self.sees(spec.annotations().stack()));
+        let mut own =
+            self.state.services().map(|service| service.spec()).filter(|spec| self.sees(spec.annotations().stack()));
         network.spec().ingress
             || self.sees(network.spec().annotations().stack())
             || self
@@ -162,7 +166,8 @@ impl Permit {
         });
         let with_name = with_name.filter(|task| task.name == reference);
         with_name.into_iter().chain(with_id).chain(with_container.into_iter().flatten()).find(|task| {
-            !task.node_id.is_empty() && state.service(task.service_id()).is_some_and(|service| self.sees_tasks_of(&service))
+            !task.node_id.is_empty()
+                && state.service(task.service_id()).is_some_and(|service| self.sees_tasks_of(&service))
         })
     }
 

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use skep_domain::rollout::{self, Rollout};
+use skep_domain::services::canonical::replaces_tasks;
 use skep_proto::id::StackGrantsId;
 use skep_proto::v1::{AccessRole, FailureAction, GrantKind, Rights, Service, ServiceSpec, TaskSpec};
 use skep_state::State;
-use skep_domain::services::canonical::replaces_tasks;
-use skep_domain::rollout::{Rollout, self};
 
 use super::records;
 

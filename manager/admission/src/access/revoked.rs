@@ -42,7 +42,10 @@ pub(super) fn user<'a>(state: &'a State, stack: &str, grant: &Grant) -> Option<&
             .into_iter()
             .any(|task| owners.needs(&ServiceSpec { task: Some(task), ..spec.clone() }, grant))
     };
-    state.services().find(|service| service.spec().annotations().stack() == Some(stack) && is_user(service)).map(|service| service.name())
+    state
+        .services()
+        .find(|service| service.spec().annotations().stack() == Some(stack) && is_user(service))
+        .map(|service| service.name())
 }
 
 impl Owners<'_> {

@@ -49,7 +49,8 @@ pub(crate) fn check_images(state: &State, spec: &ServiceSpec, old: Option<&Servi
 /// The same for an image from a registry whose port the tokens of a stack have published.
 fn check_registry(state: &State, spec: &ServiceSpec, image: &str) -> Result<(), Hinted> {
     let Some(port) = registry_port(state, image) else { return Ok(()) };
-    let publishers = state.services().filter(|service| service.endpoint().ports.iter().any(|own| own.published_port == port));
+    let publishers =
+        state.services().filter(|service| service.endpoint().ports.iter().any(|own| own.published_port == port));
     let is_risk = |stack: &&str| {
         has_deploy_tokens(state, stack)
             && !is_granted(state, stack, GrantKind::Port, |granted| granted == port.to_string())
@@ -86,7 +87,11 @@ pub(crate) fn check_volumes(state: &State, spec: &ServiceSpec) -> Result<(), Hin
     let specs = || state.services().map(|service| service.spec());
     let is_shorter =
         |service: &Service| service.spec().annotations().stack().is_some_and(|other| is_shorter_prefix(other, stack));
-    let tasks: Vec<_> = state.services().filter(|service| is_shorter(service)).flat_map(|service| possible_tasks(state, service)).collect();
+    let tasks: Vec<_> = state
+        .services()
+        .filter(|service| is_shorter(service))
+        .flat_map(|service| possible_tasks(state, service))
+        .collect();
     for name in volume_names(spec.task()).filter(|name| has_prefix(name, stack, "_")) {
         let is_meant = |other: &str| may_be_equal(name, other);
         let mounts = tasks.iter().flat_map(|task| &task.container().mounts);
@@ -148,8 +153,10 @@ pub(crate) fn check_networks(state: &State, spec: &ServiceSpec, old: Option<&Ser
         let other = network.spec().annotations().stack().filter(|other| spec.annotations().stack() != Some(other));
         let Some(other) = other.filter(|other| has_deploy_tokens(state, other)) else { continue };
         let owners = Owners::new(state, other);
-        let mut specs =
-            state.services().flat_map(|service| possible_specs(service)).filter(|spec| spec.annotations().stack() == Some(other));
+        let mut specs = state
+            .services()
+            .flat_map(|service| possible_specs(service))
+            .filter(|spec| spec.annotations().stack() == Some(other));
         if let Some(name) = specs.find_map(|own| owners.misleading_name(own, &network)) {
             return Err(Hinted::new(
                 format!(

@@ -46,7 +46,8 @@ fn socket_account(service: &Service) -> String {
 /// The [`Principal::account`] for the author of a call, `NAME@NODE`. `rights` decide if the caller no longer exists.
 pub fn account_of(state: &State, rights: &Rights, author: &str) -> String {
     let caller = author.split('@').next().unwrap_or_default();
-    let token = caller.strip_prefix(TOKEN_PREFIX).and_then(|name| state.access_tokens().find(|token| token.name == name));
+    let token =
+        caller.strip_prefix(TOKEN_PREFIX).and_then(|name| state.access_tokens().find(|token| token.name == name));
     let service = caller.strip_prefix(SOCKET_PREFIX).and_then(|name| state.service_named(name));
     match (token, service) {
         (Some(token), _) => token_account(state, token),
@@ -164,8 +165,9 @@ pub fn create(state: &State, token: AccessToken) -> Result<Action, AccessError> 
 
 /// The actions that remove a token and all that were created with it. `permit`: that of a caller with limited rights.
 pub fn revoke(state: &State, name: &str, permit: Option<&Permit>) -> Result<Vec<Action>, AccessError> {
-    let found =
-        state.access_tokens().find(|token| token.name == name && permit.is_none_or(|permit| permit.includes(token.rights())));
+    let found = state
+        .access_tokens()
+        .find(|token| token.name == name && permit.is_none_or(|permit| permit.includes(token.rights())));
     let (mut open, mut actions) =
         (vec![found.ok_or_else(|| AccessError::NotFound(format!("token {name:.100}")))?], Vec::new());
     while let Some(token) = open.pop() {

@@ -174,8 +174,11 @@ impl Visible for v1::ServiceFailures {
 impl Visible for v1::TaskFailure {
     /// Failures are stored by the name of the service, which another stack may have had before.
     fn visible(mut self, permit: &Permit) -> Option<Self> {
-        let service =
-            permit.state.find_service(&self.service_name).ok().filter(|service| service.meta().created_ns <= self.at_ns);
+        let service = permit
+            .state
+            .find_service(&self.service_name)
+            .ok()
+            .filter(|service| service.meta().created_ns <= self.at_ns);
         if !permit.has(Right::Logs) {
             self.output.clear();
         }
@@ -201,13 +204,20 @@ impl Visible for v1::HealthReport {
             return None;
         }
         self.selected.retain(|selected| sees(&selected.subject));
-        let services =
-            permit.state.services().filter(|service| !service.removing && permit.sees(service.spec().annotations().stack()));
+        let services = permit
+            .state
+            .services()
+            .filter(|service| !service.removing && permit.sees(service.spec().annotations().stack()));
         let services = services.filter(|service| !service.is_hidden());
         let names: Vec<&str> = services.map(|service| service.name()).collect();
-        self.selected.iter_mut().for_each(|selected| selected.tasks.retain(|service, _| names.contains(&service.as_str())));
-        let kept: Vec<u32> =
-            (0..).zip(&self.conditions).filter(|(_, condition)| sees(&condition.subject)).map(|(position, _)| position).collect();
+        self.selected
+            .iter_mut()
+            .for_each(|selected| selected.tasks.retain(|service, _| names.contains(&service.as_str())));
+        let kept: Vec<u32> = (0..)
+            .zip(&self.conditions)
+            .filter(|(_, condition)| sees(&condition.subject))
+            .map(|(position, _)| position)
+            .collect();
         self.conditions.retain(|condition| sees(&condition.subject));
         for condition in &mut self.conditions {
             if condition.kind() == v1::ConditionKind::NotNotified {

@@ -16,7 +16,8 @@ const MAX_SIZE: u64 = 1 << 56;
 /// Leaves out what is invalid or too much. The report is partial then, so that no volume counts as missing because of
 /// that.
 pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
-    let NodeVolumes { present, mut removed, mut partial, retained, left, mut incomplete, free_bytes, restored: _ } = report;
+    let NodeVolumes { present, mut removed, mut partial, retained, left, mut incomplete, free_bytes, restored: _ } =
+        report;
     let mut bytes = 0;
     let mut fits = |more: usize| {
         bytes += more;
@@ -70,16 +71,7 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
     });
     let present: std::collections::BTreeMap<_, _> = checked.collect();
     partial |= present.len() < count;
-    NodeVolumes {
-        present,
-        removed,
-        partial,
-        retained,
-        left,
-        incomplete,
-        free_bytes,
-        restored: false,
-    }
+    NodeVolumes { present, removed, partial, retained, left, incomplete, free_bytes, restored: false }
 }
 
 /// A time in the far future becomes unknown. It is not replaced by `now`, which would differ with each report.

@@ -3,19 +3,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_domain::allocate::shortage;
+use skep_domain::constraint::Class;
+use skep_domain::rollout::Rollout;
 use skep_proto::id::NetworkId;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{ResolutionMode, Service, ServiceSpec, Task};
 use skep_state::State;
-use skep_domain::allocate::shortage;
-use skep_domain::constraint::Class;
-use skep_domain::rollout::Rollout;
 
 use super::error::{Error, invalid};
 
 /// Refuses to add a network that lacks addresses for a running service. The update would be blocked halfway.
 pub fn check_added_networks(state: &State, spec: &ServiceSpec, old: &Service) -> Result<(), Error> {
-    let added = spec.task().networks.iter().map(|attachment| attachment.target()).filter(|id| !is_attached(old.spec(), id));
+    let added =
+        spec.task().networks.iter().map(|attachment| attachment.target()).filter(|id| !is_attached(old.spec(), id));
     for id in added.filter(|id| ready_tasks_outside(state, old, id) > 0) {
         let Some((network, free)) = state.network(id).zip(shortage(state, id, u64::MAX)) else { continue };
         if let Some(needed) = demand_above(state, spec, old, id, free.into()) {
@@ -33,7 +34,8 @@ pub fn check_added_networks(state: &State, spec: &ServiceSpec, old: &Service) ->
 /// The number of addresses for a service and for all others that are joining the network, including the reserve for
 /// nodes. `None`: they need at most `free`.
 fn demand_above(state: &State, spec: &ServiceSpec, old: &Service, network: &NetworkId, free: u64) -> Option<u64> {
-    let has_endpoint = |service: &Service| service.endpoint().virtual_ips.iter().any(|virtual_ip| virtual_ip.network_id() == network);
+    let has_endpoint =
+        |service: &Service| service.endpoint().virtual_ips.iter().any(|virtual_ip| virtual_ip.network_id() == network);
     let is_joining = |other: &&Arc<Service>| {
         !other.removing
             && is_attached(other.spec(), network)
@@ -63,7 +65,8 @@ fn joining_tasks(state: &State, service: &Service, spec: &ServiceSpec, network: 
 /// The number of suitable nodes without an address on the network. The allocator keeps one more address free if other
 /// nodes remain.
 fn joining_nodes(state: &State, classes: &BTreeSet<Class>, network: &NetworkId) -> u64 {
-    let outside = state.nodes().filter(|node| node.attachments.iter().all(|attachment| attachment.network_id() != network));
+    let outside =
+        state.nodes().filter(|node| node.attachments.iter().all(|attachment| attachment.network_id() != network));
     let (suitable, others): (Vec<_>, Vec<_>) =
         outside.partition(|node| classes.iter().any(|class| class.check(node).is_ok()));
     suitable.len() as u64 + u64::from(!others.is_empty())

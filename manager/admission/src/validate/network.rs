@@ -6,11 +6,11 @@ use std::sync::Arc;
 use ipnet::{Ipv4Net, Ipv6Net};
 use skep_common::labels::Object;
 use skep_common::{Hinted, Ipv6Range, Subnet};
+use skep_domain::allocate;
 use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::v1::{Annotations, Driver, IpamConfig, Ipv6, Network, NetworkSpec, Service};
 use skep_state::subnet::{parse_address, parse_subnet, subnets_of};
 use skep_state::{Owner, State, UsePeriod};
-use skep_domain::allocate;
 
 use super::error::{Error, invalid};
 use super::fields::{MAX_NAME, annotations, check_name};
@@ -161,7 +161,7 @@ fn ipv6(
     }
     if !config.gateway.is_empty() {
         let gateway = usable_ipv6("IPAM.Config.Gateway", &config.gateway, prefix)?;
-        // Nodes of older versions know the derived one.
+        // Nodes derive the default gateway themselves.
         if plan.gateway.parse().map(|ipv4| range.address(ipv4)) != Ok(gateway) {
             ipv6.gateway = gateway.to_string();
         }

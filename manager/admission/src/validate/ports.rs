@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
 use skep_common::Hinted;
+use skep_domain::allocate::is_mesh;
+use skep_domain::allocate::reserved::{self, Reserved};
 use skep_proto::PublishedPort;
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{EndpointSpec, PortConfig, Protocol, ResolutionMode, Service};
 use skep_state::State;
-use skep_domain::allocate::reserved::{Reserved, self};
-use skep_domain::allocate::is_mesh;
 
 use super::error::{Error, invalid};
 

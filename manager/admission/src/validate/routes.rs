@@ -2,10 +2,10 @@
 
 use skep_common::Hinted;
 use skep_common::labels::{ALLOW_FROM, ALLOW_ON, HTTP, HTTP_PORT};
+use skep_domain::routing::claims::{self, ClaimError};
+use skep_domain::routing::{RouteTable, report, traefik};
 use skep_proto::v1::{Service, ServiceSpec};
 use skep_state::State;
-use skep_domain::routing::claims::{ClaimError, self};
-use skep_domain::routing::{RouteTable, report, traefik};
 
 use super::error::{Error, invalid};
 

@@ -2,8 +2,8 @@
 
 use skep_common::Hinted;
 use skep_common::labels::{HTTP, REPLICAS, SCALE_ON};
-use skep_proto::v1::{Service, ServiceSpec};
 use skep_domain::autoscaling::{MAX_PERCENT_OF_LIMIT, cpu_limit};
+use skep_proto::v1::{Service, ServiceSpec};
 
 use super::error::{Error, invalid};
 

@@ -2,6 +2,8 @@
 
 use prost::Message;
 use skep_common::{log_driver, template, units};
+use skep_domain::constraint::Constraint;
+use skep_domain::defaults::TASKS_PER_NODE;
 use skep_proto::HOST_NETWORK;
 use skep_proto::id::NetworkId;
 use skep_proto::v1::service_spec::Mode;
@@ -10,8 +12,6 @@ use skep_proto::v1::{
     TaskSpec, UpdateConfig,
 };
 use skep_state::State;
-use skep_domain::defaults::TASKS_PER_NODE;
-use skep_domain::constraint::Constraint;
 
 use super::error::{Error, invalid};
 use super::fields::{MAX_SERVICE_NAME, annotations, check_name, is_duration};
@@ -156,7 +156,9 @@ fn check_replicas(state: &State, replicas: u64, old: Option<&Service>) -> Result
         return Err(invalid(field, format!("at most {MAX_REPLICAS} replicas are allowed")));
     }
     let count = |spec: &ServiceSpec| match spec.mode {
-        Some(Mode::Replicated(replicated)) => spec.autoscaling().map_or(replicated.replicas, |scaling| scaling.range.max()),
+        Some(Mode::Replicated(replicated)) => {
+            spec.autoscaling().map_or(replicated.replicas, |scaling| scaling.range.max())
+        }
         Some(Mode::ReplicatedJob(job)) => job.max_concurrent.max(job.total_completions),
         _ => 0,
     };

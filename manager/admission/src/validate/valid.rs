@@ -5,11 +5,11 @@
 
 use std::ops::Deref;
 
+use skep_domain::rollout::{self, Rollout};
+use skep_domain::services::canonical::{is_same_task, replaces_tasks, same_meaning};
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, ServiceRevision, ServiceSpec};
-use skep_domain::services::canonical::{is_same_task, replaces_tasks, same_meaning};
-use skep_domain::rollout::{Rollout, self};
 
 /// Maximum number of earlier specifications that a service keeps.
 const MAX_HISTORY: usize = 9;

@@ -44,7 +44,9 @@ pub fn warnings(spec: &Valid<ServiceSpec>) -> Vec<String> {
     lines.extend(concerns.map(|why| format!("TaskTemplate.Placement.Constraints: tasks stay pending: {why}")));
     let missing = task.container().mounts.iter().filter_map(|mount| mount.missing_driver());
     lines.extend(missing.map(|driver| {
-        format!("TaskTemplate.ContainerSpec.Mounts: no node has the volume driver {driver}: tasks stay pending; use local")
+        format!(
+            "TaskTemplate.ContainerSpec.Mounts: no node has the volume driver {driver}: tasks stay pending; use local"
+        )
     }));
     for descriptor in task.placement().spread.iter().filter(|descriptor| !is_spread(descriptor)) {
         lines.push(format!(

@@ -105,11 +105,7 @@ pub struct DirtyServices {
 impl DirtyServices {
     /// The dirty services by id. Some may no longer exist. Changes of tasks may be left out if their service is not
     /// `wanted`.
-    pub fn take(
-        &mut self,
-        view: &State,
-        wanted: impl Fn(&ServiceId) -> bool,
-    ) -> BTreeMap<OwnedServiceId, Dirty> {
+    pub fn take(&mut self, view: &State, wanted: impl Fn(&ServiceId) -> bool) -> BTreeMap<OwnedServiceId, Dirty> {
         let mut dirty = std::mem::take(&mut self.pending);
         let Some(difference) = since(&mut self.last, view) else { return all_services(view) };
         dirty.extend(versions(&difference.services).map(|service| (service.id().to_owned(), Dirty::Service)));

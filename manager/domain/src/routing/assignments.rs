@@ -12,7 +12,8 @@ use super::table::{RouteTable, RoutedService, Signer};
 pub fn may_differ(difference: &Difference) -> bool {
     let is_routed = |service: &&Service| !service.removing && service.spec().task_http_port().is_some();
     let of_services = difference.services.iter().any(|(old, new)| {
-        let [old, new] = [old, new].map(|version| version.as_deref().filter(is_routed).map(|service| (service.labels(), is_stopped(service))));
+        let [old, new] = [old, new]
+            .map(|version| version.as_deref().filter(is_routed).map(|service| (service.labels(), is_stopped(service))));
         old != new
     });
     of_services || difference.routing || difference.cluster || difference.has_files()

@@ -44,7 +44,8 @@ pub fn reports(state: &State, floating: &FloatingIp) -> Vec<(Arc<Node>, Floating
 /// The name of the node that reports the address.
 pub(crate) fn holder(state: &State) -> Option<String> {
     let floating = of(state)?;
-    let (node, _) = reports(state, &floating).into_iter().find(|(_, report)| report.held_address == floating.address)?;
+    let (node, _) =
+        reports(state, &floating).into_iter().find(|(_, report)| report.held_address == floating.address)?;
     Some(node.name().to_owned())
 }
 

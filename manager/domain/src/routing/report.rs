@@ -17,8 +17,8 @@ use super::secrets::{self, OwnCertificate};
 use super::table::{AppliedRoutes, RouteTable, RoutedService, Signer, routers, runs_router, unattended_routers};
 use super::{certificates, claims, record};
 use crate::nodes::{has_left, is_unreachable, node_state};
-use crate::verification::is_available;
 use crate::round::inputs::Inputs;
+use crate::verification::is_available;
 
 /// How long a first certificate, or the confirmation of a ready node, may take before its absence is a problem.
 const FIRST_CERTIFICATE_TIMEOUT: Duration = Duration::from_mins(2);
@@ -97,12 +97,7 @@ impl<'a> RouteReport<'a> {
     /// What keeps the routes of a service from working after a change. `None`: certificates or routers need more time.
     ///
     /// `since`: the time before does not count.
-    pub fn outcome(
-        &self,
-        routed: &RoutedService,
-        applied: AppliedRoutes,
-        since: UnixTime,
-    ) -> Option<Vec<String>> {
+    pub fn outcome(&self, routed: &RoutedService, applied: AppliedRoutes, since: UnixTime) -> Option<Vec<String>> {
         let (version, name) = (self.version(routed), routed.service.name());
         let mut found = self.problems(routed);
         found.retain(|problem| problem.severity != Severity::Warning);
@@ -156,7 +151,11 @@ impl<'a> RouteReport<'a> {
             add(ConditionKind::RouterError, format!("is unreachable through node {}: {error}", node.name()), hint);
         } else if routers(self.state).next().is_none() {
             let hint = format!("skep node update --label-add {ROUTER}=true NODE");
-            add(ConditionKind::RouterError, "is unreachable by host name: no ready node runs a router".to_owned(), hint);
+            add(
+                ConditionKind::RouterError,
+                "is unreachable by host name: no ready node runs a router".to_owned(),
+                hint,
+            );
         }
         for name in http.secrets() {
             let error = match secrets::named(self.state, name) {
@@ -184,8 +183,10 @@ impl<'a> RouteReport<'a> {
     }
 
     fn of_address(&self, service: &Service, address: &HttpAddress) -> Option<RouteProblem> {
-        let predicate =
-            format!("has a route conflict: {address} is routed to service {}", self.table.rival(address, service)?.name());
+        let predicate = format!(
+            "has a route conflict: {address} is routed to service {}",
+            self.table.rival(address, service)?.name()
+        );
         let hint = "remove the name from one of them".to_owned();
         Some(RouteProblem::critical(service, ConditionKind::Misconfigured, &predicate, hint))
     }
@@ -254,8 +255,9 @@ impl<'a> RouteReport<'a> {
 
     fn ready_tasks(&self, service: &Service) -> u64 {
         let tasks = self.state.tasks_of_service(service.id());
-        tasks.filter(|task| task.http_port.is_some() && is_available(self.state, task) && !task.has_failed_check()).count()
-            as u64
+        tasks
+            .filter(|task| task.http_port.is_some() && is_available(self.state, task) && !task.has_failed_check())
+            .count() as u64
     }
 
     fn rows(&self, routed: &RoutedService) -> Vec<RouteView> {
@@ -305,7 +307,8 @@ pub fn urls(state: &State, service: &Service) -> Vec<String> {
 /// What keeps the routes of an unchanged stack from working. A deployment may have ended with these problems before.
 pub fn problems_of_stack(state: &State, stack: &str, inputs: &Inputs, now: UnixTime) -> Vec<String> {
     let (report, applied) = (RouteReport::new(state, now), AppliedRoutes::of(state, inputs));
-    let own = report.table.services.values().filter(|routed| routed.service.spec().annotations().stack() == Some(stack));
+    let own =
+        report.table.services.values().filter(|routed| routed.service.spec().annotations().stack() == Some(stack));
     own.filter_map(|routed| report.outcome(routed, applied, elected_at(inputs, now)))
         .flatten()
         .take(MAX_NAMED)

@@ -44,7 +44,8 @@ fn is_traefik(spec: &ServiceSpec) -> bool {
     let container = spec.task().container();
     let name = container.image.rsplit('/').next().and_then(|name| name.split([':', '@']).next()).unwrap_or_default();
     let mut words = container.command.iter().chain(&container.args).chain(&container.env);
-    name.ends_with("traefik") || words.any(|word| word.starts_with("--providers.") || word.starts_with("TRAEFIK_PROVIDERS_"))
+    name.ends_with("traefik")
+        || words.any(|word| word.starts_with("--providers.") || word.starts_with("TRAEFIK_PROVIDERS_"))
 }
 
 fn advice(given: Labels) -> String {
@@ -184,7 +185,8 @@ impl Translation {
         if self.take_all(&key("compress")) {
             HTTP_COMPRESS.set(settings, true);
         }
-        let is_own = |prefix: &str| addresses.iter().any(|address| address.ends_with(prefix.trim().trim_end_matches('/')));
+        let is_own =
+            |prefix: &str| addresses.iter().any(|address| address.ends_with(prefix.trim().trim_end_matches('/')));
         let stripped = key("stripprefix.prefixes");
         if self.given.get(&stripped).is_some_and(|prefixes| prefixes.split(',').all(is_own)) {
             self.take(&stripped);

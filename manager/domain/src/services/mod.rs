@@ -1,10 +1,10 @@
 //! Services and their tasks: slots, task counts, and which changes of a specification replace tasks.
 
+pub mod canonical;
 pub mod counts;
+pub mod jobs;
 pub mod slots;
 pub mod target;
-pub mod canonical;
-pub mod jobs;
 
 use std::sync::Arc;
 

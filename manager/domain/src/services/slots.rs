@@ -64,7 +64,10 @@ impl<'a> Slot<'a> {
 
     /// The newest task that was not withdrawn.
     pub fn last(&self) -> Option<&'a Task> {
-        self.tasks.iter().copied().rfind(|task| !task.withdrawn && self.withdrawn.iter().all(|other| other.id != task.id))
+        self.tasks
+            .iter()
+            .copied()
+            .rfind(|task| !task.withdrawn && self.withdrawn.iter().all(|other| other.id != task.id))
     }
 }
 

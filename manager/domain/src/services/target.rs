@@ -12,7 +12,7 @@ use crate::allocate::{host_ports, networks_of, uses_ingress};
 use crate::constraint::Class;
 use crate::round::draft::PROVISIONAL;
 use crate::services::canonical::{needs_new_task, replaces_tasks};
-use crate::services::slots::{Slot, self};
+use crate::services::slots::{self, Slot};
 
 /// The specification that tasks of a service should have.
 pub struct Target<'a> {
@@ -78,8 +78,7 @@ impl<'a> Target<'a> {
             && !self.service.former_placements.is_empty()
             && self.state.node_of(task).is_some_and(|node| {
                 let mut former = self.service.former_placements.iter();
-                self.class.check(&node).is_err()
-                    && former.any(|placement| Class::of(placement).check(&node).is_ok())
+                self.class.check(&node).is_err() && former.any(|placement| Class::of(placement).check(&node).is_ok())
             })
     }
 }

@@ -2,8 +2,8 @@
 
 pub mod attempts;
 
-use std::time::Duration;
 use std::fmt::Display;
+use std::time::Duration;
 
 use skep_proto::v1::{AccessRole, Rights};
 

@@ -11,7 +11,7 @@ use skep_state::State;
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
-use super::reports::{copies, is_absent, is_lost, retaining_nodes, read_report};
+use super::reports::{copies, is_absent, is_lost, read_report, retaining_nodes};
 use super::{AffinityInput, mismatch};
 use crate::constraint::Class;
 use crate::defaults::MAX_PREFERENCES;
@@ -48,12 +48,7 @@ pub struct FirstPlacement {
 impl VolumeAffinity {
     /// The volume affinity of a task that has no node yet, or is one of a global service. Adds to `inputs` what the
     /// result depends on.
-    pub fn of_task(
-        state: &State,
-        mounters: &Mounters<'_>,
-        task: &Task,
-        inputs: &mut BTreeSet<AffinityInput>,
-    ) -> Self {
+    pub fn of_task(state: &State, mounters: &Mounters<'_>, task: &Task, inputs: &mut BTreeSet<AffinityInput>) -> Self {
         let (Some(service), Some(spec)) = (state.service(task.service_id()), state.spec_of(task)) else {
             return Self::Anywhere;
         };
@@ -113,7 +108,10 @@ impl VolumeAffinity {
         };
         // The companions of a slot follow from the current mounts of its service.
         if container != consumer.container() {
-            consumer.bindings(consumer.container(), slot).iter().for_each(|binding| drop(search.volume(consumer, binding, slot)));
+            consumer
+                .bindings(consumer.container(), slot)
+                .iter()
+                .for_each(|binding| drop(search.volume(consumer, binding, slot)));
         }
         for other in mounters.companions(state, consumer, slot) {
             search.join(&other);
@@ -318,8 +316,10 @@ impl<'a> AffinitySearch<'a, '_> {
         if let Some((node, source)) = self.anchors.pop_first().or(self.former) {
             return VolumeAffinity::Node(node, source);
         }
-        let is_free =
-            self.first.is_none() && self.preferred.is_none() && self.wishes.is_empty() && self.retaining_nodes.is_empty();
+        let is_free = self.first.is_none()
+            && self.preferred.is_none()
+            && self.wishes.is_empty()
+            && self.retaining_nodes.is_empty();
         // A node that joins may be the home of a stack.
         if !is_free || self.members.iter().any(|(member, ..)| member.read_paths().next().is_some()) {
             self.inputs.insert(AffinityInput::Nodes);
@@ -350,9 +350,10 @@ impl<'a> AffinitySearch<'a, '_> {
         let nodes: Vec<OwnedNodeId> = nodes.into_iter().map(|node| node.id().to_owned()).collect();
         match (nodes.is_empty(), &self.first) {
             (true, None) => VolumeAffinity::Anywhere,
-            (true, Some(volume)) => {
-                VolumeAffinity::Blocked(explain::no_common_node(volume, self.members.iter().map(|(member, ..)| member.name())))
-            }
+            (true, Some(volume)) => VolumeAffinity::Blocked(explain::no_common_node(
+                volume,
+                self.members.iter().map(|(member, ..)| member.name()),
+            )),
             (false, _) => {
                 let mut reserved = Resources::default();
                 for one in
@@ -362,7 +363,8 @@ impl<'a> AffinitySearch<'a, '_> {
                     reserved.memory_bytes = reserved.memory_bytes.saturating_add(one.memory_bytes);
                 }
                 let placements = self.members.iter().map(|(member, ..)| member.spec.task().placement());
-                let spread = placements.flat_map(|placement| &placement.spread).take(MAX_PREFERENCES).cloned().collect();
+                let spread =
+                    placements.flat_map(|placement| &placement.spread).take(MAX_PREFERENCES).cloned().collect();
                 VolumeAffinity::First(FirstPlacement { nodes, preferred: self.preferred, spread, reserved })
             }
         }
@@ -403,8 +405,9 @@ pub(super) fn is_shared(holders: &Holders) -> bool {
 
 /// Whether a task would get a new volume, while a node that may have its data is about to report its volumes.
 pub fn awaits_reports(state: &State, task: &Task) -> bool {
-    any_binding(state, task, |binding, volume| binding.reach == Reach::Cluster && volume.is_none_or(|volume| !volume.has_data))
-        && state.nodes_without_volume_report().any(|node| node_state(node) == NodeState::Ready)
+    any_binding(state, task, |binding, volume| {
+        binding.reach == Reach::Cluster && volume.is_none_or(|volume| !volume.has_data)
+    }) && state.nodes_without_volume_report().any(|node| node_state(node) == NodeState::Ready)
 }
 
 /// Whether some data of a task is on a node that the class excludes.

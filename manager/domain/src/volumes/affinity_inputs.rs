@@ -47,7 +47,8 @@ pub fn changed_inputs(view: &State, difference: &Difference) -> Vec<RangeInclusi
         ranges.extend(name_prefixes(service).map(|prefix| with_prefix(AffinityInput::Mounts, &prefix)));
     }
     // The services of a deployment count from its start.
-    let mut deployments = changed_in(&difference.stacks, |stack: &Stack| stack.deploying().map(|deployment| &deployment.parts));
+    let mut deployments =
+        changed_in(&difference.stacks, |stack: &Stack| stack.deploying().map(|deployment| &deployment.parts));
     if deployments.next().is_some() || !difference.stack_revisions.is_empty() {
         ranges.extend([with_prefix(AffinityInput::Mounts, ""), with_prefix(AffinityInput::Stack, "")]);
     }

@@ -35,8 +35,9 @@ pub fn arguments_to_resume(volume: &Volume) -> Option<String> {
     let plan = Some(&volume.backup_labels).filter(|plan| plan.contains_key(BACKUP_SUSPENDED.name))?;
     let flags = ["schedule", "time-zone", "keep", "before", "after", "archive", "dump", "container", "env-file"];
     let given = flags.into_iter().filter_map(|flag| Some((flag, plan.get(&format!("skep.backup.{flag}"))?)));
-    let quote =
-        |value: &str| shlex::try_quote(value).ok().map(String::from).filter(|quoted| !quoted.contains(char::is_control));
+    let quote = |value: &str| {
+        shlex::try_quote(value).ok().map(String::from).filter(|quoted| !quoted.contains(char::is_control))
+    };
     let flags: Option<String> = given.map(|(flag, value)| Some(format!("--{flag}={} ", quote(value)?))).collect();
     Some(format!("{}-- {}", flags?, quote(plan.get(BACKUP_TARGET.name)?)?))
 }

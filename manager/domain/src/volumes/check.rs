@@ -90,7 +90,10 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
                 let had_one =
                     state.volume(VolumeId::new(&mount.source)).is_some_and(|volume| volume.wanted_failover().is_some());
                 if had_one && mounters.of(&mount.source).iter().all(|user| user.mount.wanted_failover().is_none()) {
-                    let loss = finding(format!("volume {} will lose its standby copy, which briefly restarts its services", mount.source));
+                    let loss = finding(format!(
+                        "volume {} will lose its standby copy, which briefly restarts its services",
+                        mount.source
+                    ));
                     findings.notes.push(loss.clone());
                     findings.warnings.push(loss);
                 }
@@ -161,7 +164,9 @@ fn notes(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<
         let name = &binding.source;
         let kind = consumer.volume(state, &binding, 1).map(|volume| volume.kind());
         match binding.reach {
-            Reach::Cluster if binding.by_slot => notes.push(format!("{} is a separate volume for each replica", mount.source)),
+            Reach::Cluster if binding.by_slot => {
+                notes.push(format!("{} is a separate volume for each replica", mount.source))
+            }
             Reach::Cluster if kind == Some(VolumeKind::Copy) => {
                 let Hinted { message, hint } =
                     explain::ambiguous(state, name, &affinity::holders(state, mounters, name));
@@ -319,7 +324,9 @@ fn losses(state: &State, consumer: Consumer<'_>) -> Vec<String> {
         let is_data = former.is_of_node() || former.create_source;
         let volume = old.volume(state, &old.binding(former, 1)?, 1).filter(|volume| is_data && volume.has_data)?;
         let instead = match mounts.iter().find(|new| new.target == former.target && !new.source.is_empty()) {
-            None if mounts.iter().all(|new| new.source != former.source) => "no longer mounts persistent storage there".to_owned(),
+            None if mounts.iter().all(|new| new.source != former.source) => {
+                "no longer mounts persistent storage there".to_owned()
+            }
             Some(new)
                 if new.source != former.source
                     && (old.container().mounts.iter().any(|other| other.source == new.source)

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::id::{NodeId, OwnedNodeId, StackId, VolumeId};
-use skep_proto::v1::{NodeFacts, NodeState, Stack, Volume, VolumeClaim, VolumeKind, DataVersion};
+use skep_proto::v1::{DataVersion, NodeFacts, NodeState, Stack, Volume, VolumeClaim, VolumeKind};
 use skep_state::{Difference, State};
 
 use super::binding::is_of_global;
+use super::data_versions;
 use super::mounters::{Mounters, name_prefixes};
 use super::records::{changed_reports, changed_specs};
 use super::reports::{is_lost, read_report};
-use super::data_versions;
 use crate::nodes::node_state;
 
 /// With more nodes, the data versions of global services do not advance with time. That costs two log entries for each
@@ -29,14 +29,19 @@ pub fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
         claim.untimed &= is_of_global(volume);
         claim.has_data |= volume.has_data;
         if !claim.named {
-            claim.data_version = claim.data_version.into_iter().chain(volume.data_version).max_by_key(|data_version| data_version.position());
+            claim.data_version = claim
+                .data_version
+                .into_iter()
+                .chain(volume.data_version)
+                .max_by_key(|data_version| data_version.position());
         }
         claim.needed |= !volume.services.is_empty()
             || volume.moving.is_some()
             || state.stack(StackId::new(&volume.stack)).is_some();
         if volume.kind() == VolumeKind::Named {
             claim.named = true;
-            claim.backup_ns = volume.moved_backup_ns.max(crate::volumes::swarm_backups::result_of(state, volume).good_ns);
+            claim.backup_ns =
+                volume.moved_backup_ns.max(crate::volumes::swarm_backups::result_of(state, volume).good_ns);
             claim.data_version = data_versions::expected(volume);
             claim.used_backup_target.clone_from(&volume.used_backup_target);
             // A new node gets the plan only when `backups::follow` has judged it.

@@ -2,7 +2,7 @@
 //! `worker/lifecycle/src/volume.rs`.
 
 use skep_proto::id::OwnedNodeId;
-use skep_proto::v1::{MovePhase, Volume, VolumeKind, DataVersion};
+use skep_proto::v1::{DataVersion, MovePhase, Volume, VolumeKind};
 use skep_state::State;
 
 use super::reports::read_report;
@@ -44,7 +44,8 @@ pub(super) fn expected(volume: &Volume) -> Option<DataVersion> {
 
 /// The data version of a volume after its node has reported `own`. It never goes back.
 pub(super) fn followed(volume: &Volume, own: Option<DataVersion>) -> Option<DataVersion> {
-    own.filter(|own| !is_switching(volume) && volume.data_version.is_none_or(|known| own.continues(known))).or(volume.data_version)
+    own.filter(|own| !is_switching(volume) && volume.data_version.is_none_or(|known| own.continues(known)))
+        .or(volume.data_version)
 }
 
 fn is_switching(volume: &Volume) -> bool {

@@ -7,8 +7,8 @@ use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{NodeVolumes, Volume, VolumeFacts, VolumeKind};
 use skep_state::State;
 
-use super::reports;
 use super::data_versions::{Mismatch, mismatch};
+use super::reports;
 use crate::nodes::node_name;
 
 /// The most nodes or services that a message names.

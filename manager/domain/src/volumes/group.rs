@@ -8,10 +8,10 @@ use skep_proto::id::{OwnedServiceId, ServiceId, VolumeId};
 use skep_proto::v1::{ContainerSpec, Service, Volume, VolumeKind};
 use skep_state::State;
 
-use crate::volumes::{self, Binding, Consumer, Mounters, Reach};
-use crate::volumes::moves::MAX_VOLUMES;
-use crate::volumes::move_error::MoveError;
 use crate::nodes::node_name;
+use crate::volumes::move_error::MoveError;
+use crate::volumes::moves::MAX_VOLUMES;
+use crate::volumes::{self, Binding, Consumer, Mounters, Reach};
 
 /// Volumes of one node, and the slots that mount them.
 #[derive(Debug, Default)]
@@ -55,7 +55,8 @@ impl VolumeGroup {
     /// Like [`Self::of`], but with the volumes of all nodes, and without the data that can't move.
     pub fn across_nodes(state: &State, mounters: &Mounters<'_>, first: Volume) -> Result<Self, MoveError> {
         Self::collect(state, mounters, first, |_, user| {
-            let followed = user.bindings.iter().filter(|binding| user.reach == Reach::Cluster && binding.reach == Reach::Cluster);
+            let followed =
+                user.bindings.iter().filter(|binding| user.reach == Reach::Cluster && binding.reach == Reach::Cluster);
             let stored = followed.filter_map(|binding| state.volume(VolumeId::new(&binding.source)));
             Ok(stored.map(Arc::unwrap_or_clone).collect())
         })
@@ -87,8 +88,10 @@ impl VolumeGroup {
 
     /// Only these volumes, with the slots that follow them.
     pub fn exactly(state: &State, mounters: &Mounters<'_>, names: &[String]) -> Self {
-        let followers =
-            names.iter().flat_map(|name| users(state, mounters, name)).filter(|mounter| mounter.reach == Reach::Cluster);
+        let followers = names
+            .iter()
+            .flat_map(|name| users(state, mounters, name))
+            .filter(|mounter| mounter.reach == Reach::Cluster);
         let users = followers.map(|user| ((user.service.id().to_owned(), user.slot), user.service));
         let volumes = names.iter().filter_map(|name| Some((name.clone(), locate(state, name).ok()?)));
         Self { volumes: volumes.collect(), users: users.collect() }
@@ -118,8 +121,9 @@ fn users(state: &State, mounters: &Mounters<'_>, name: &str) -> Vec<VolumeUser> 
         Some(VolumeUser { service, slot, reach, bindings })
     };
     let wanted = mounters.of(name).into_iter();
-    let wanted =
-        wanted.filter_map(|mounter| user(state.service(ServiceId::new(mounter.consumer.id))?, mounter.consumer.container(), mounter.slot));
+    let wanted = wanted.filter_map(|mounter| {
+        user(state.service(ServiceId::new(mounter.consumer.id))?, mounter.consumer.container(), mounter.slot)
+    });
     let running = state.volume(VolumeId::new(name)).map(|volume| volumes::users(state, &volume)).unwrap_or_default();
     let kept = running.into_iter().filter(|task| task.in_service()).filter_map(|task| {
         let service = state.service(task.service_id()).filter(|service| service.spec_version != task.spec_version)?;

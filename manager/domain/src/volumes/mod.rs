@@ -10,7 +10,7 @@
 //! # Walk: a volume
 //!
 //! 1. Each node reports its named volumes (`worker/src/volumes/mod.rs`). The state indexes them by name
-//!    (`manager/state/src/volumes.rs`).
+//!    (`manager/state/src/tables/volumes.rs`).
 //! 2. The scheduler asks where a task's data is (`manager/domain/src/volumes/affinity.rs`): on the node of its `Volume`
 //!    object; without one, on the only node that reports the name; else on a node that suits all services that mount
 //!    it.
@@ -23,26 +23,26 @@
 //!    If it is gone without that, it is missing, and tasks wait. So they do if the data version of the node's copy
 //!    shows other or older data (`manager/domain/src/volumes/data_versions.rs`).
 
+mod affinity;
+mod affinity_inputs;
 mod backups;
 mod binding;
 mod check;
 mod claims;
+mod data_versions;
+pub mod eligibility;
 mod explain;
+pub mod group;
 mod mounters;
+pub mod move_error;
+pub mod moves;
+pub mod pair;
 mod records;
 mod reports;
 mod restore;
-mod affinity;
-mod affinity_inputs;
-mod data_versions;
+pub mod swarm_backups;
 mod upkeep;
 mod views;
-pub mod swarm_backups;
-pub mod eligibility;
-pub mod pair;
-pub mod group;
-pub mod moves;
-pub mod move_error;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,6 +51,8 @@ use skep_common::template;
 use skep_proto::v1::{ContainerSpec, MountType, NodeState, Task, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
+pub use affinity::{FirstPlacement, VolumeAffinity, awaits_reports, has_data_outside, is_tied};
+pub use affinity_inputs::{AffinityInput, changed_inputs};
 pub use backups::arguments_to_resume;
 pub use backups::{confirmed_plan, note_plan};
 pub use binding::is_of_global;
@@ -58,16 +60,14 @@ pub use binding::{Binding, Consumer, Reach, follows_data, has_numbered_volumes, 
 pub use check::{Finding, Findings, check};
 pub use check::{data_nodes, stay_with_data};
 pub use claims::{affected_nodes, claims};
+pub use data_versions::mismatch;
 pub use explain::{utc, way_out};
 pub use mounters::Mounters;
 pub use records::{DirtyVolumes, record_task, run};
 pub use reports::copies;
 use reports::is_lost;
-pub use reports::{copy_on, free_bytes, is_absent, retaining_nodes, retained_on};
+pub use reports::{copy_on, free_bytes, is_absent, retained_on, retaining_nodes};
 pub use restore::after_restore;
-pub use affinity::{FirstPlacement, VolumeAffinity, awaits_reports, has_data_outside, is_tied};
-pub use affinity_inputs::{AffinityInput, changed_inputs};
-pub use data_versions::mismatch;
 pub use views::{RemovalError, VolumeProblem, list, problems, removal};
 pub use views::{divided, left_behind};
 

@@ -66,7 +66,9 @@ pub fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
     // The backups were those of other content.
     let moved_backup_ns = if record.adopt && record.standby_id.is_empty() { 0 } else { volume.moved_backup_ns };
     let is_done = record.phase() == MovePhase::Done;
-    let data_version = volume.data_version.map(|data_version| if is_done { data_version.chosen_at(record.started_ns) } else { data_version });
+    let data_version = volume
+        .data_version
+        .map(|data_version| if is_done { data_version.chosen_at(record.started_ns) } else { data_version });
     // The standby's snapshots do not continue those of another copy.
     let is_reset = is_done && (record.to_subvolume || volume.standby.is_some());
     let standby = match &volume.standby {

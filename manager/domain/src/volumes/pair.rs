@@ -95,7 +95,7 @@ impl<'a> Pair<'a> {
 
     /// Whether the copy is at most five seconds old.
     pub fn is_current(&self) -> bool {
-        self.report.is_current && self.node().is_some_and(|node| answers(&node))
+        self.report.is_current && self.node().is_some_and(|node| is_reachable(&node))
     }
 
     /// A time before which the copy has all writes. `None`: it is not complete.
@@ -106,7 +106,7 @@ impl<'a> Pair<'a> {
         }
         // The report has no time. It was true until shortly before the standby fell silent, or else it still is.
         let changed = |node: &Node| node.meta().updated_at();
-        let known = match self.primary().filter(|_| answers(&node)) {
+        let known = match self.primary().filter(|_| is_reachable(&node)) {
             Some(primary) => {
                 self.volumes.iter().map(|volume| volume.meta().updated_at()).fold(changed(&primary), UnixTime::max)
             }
@@ -148,7 +148,8 @@ impl<'a> Pair<'a> {
     pub fn with_next_epoch(&self, now: UnixTime) -> Standby {
         let Standby { epoch, is_fenced, .. } = *self.standby;
         // The loss of the primary must not end its epoch.
-        let is_useful = self.keeps_quorum() || epoch != 0 && !self.primary().is_some_and(|primary| answers(&primary));
+        let is_useful =
+            self.keeps_quorum() || epoch != 0 && !self.primary().is_some_and(|primary| is_reachable(&primary));
         let is_wanted = failover_of(self.volumes.iter().copied()) == Some(Failover::Auto) && is_useful;
         let complains = facts(self.state, self.primary_id(), |facts| facts.unanswered_epochs.contains(&epoch));
         let (epoch, is_fenced) = match epoch {
@@ -173,7 +174,7 @@ pub fn failover_of<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Option<Fail
 }
 
 /// Whether the daemon of a node sends its heartbeats.
-pub fn answers(node: &Node) -> bool {
+pub fn is_reachable(node: &Node) -> bool {
     node_state(node) == NodeState::Ready && !is_silent(node)
 }
 

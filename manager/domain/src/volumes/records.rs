@@ -69,8 +69,10 @@ fn has_data(service: &Service) -> bool {
 
 /// Both versions of the services with data whose specifications have changed.
 pub(super) fn changed_specs(difference: &Difference) -> impl Iterator<Item = &Arc<Service>> {
-    changed_in(&difference.services, |service| (&service.spec, service.spec_ns, service.removing, &service.volume_nodes))
-        .filter(|service| has_data(service))
+    changed_in(&difference.services, |service| {
+        (&service.spec, service.spec_ns, service.removing, &service.volume_nodes)
+    })
+    .filter(|service| has_data(service))
 }
 
 /// Both versions of the facts of nodes that report other volumes.
@@ -248,7 +250,8 @@ fn record(draft: &mut Draft<'_>, mounters: &Mounters<'_>, consumer: Consumer<'_>
 
 /// An adopted copy belongs to the slot that uses it now. The other slots that had it do not return to it.
 fn release_slots(draft: &mut Draft<'_>, consumer: Consumer<'_>, slot: u64, volume: &Volume) {
-    let Some(adoption) = volume.last_move.as_ref().filter(|record| record.adopt && record.phase() == MovePhase::Done) else {
+    let Some(adoption) = volume.last_move.as_ref().filter(|record| record.adopt && record.phase() == MovePhase::Done)
+    else {
         return;
     };
     let (view, own) = (draft.state.clone(), slot_id(consumer.name(), slot, volume.name()));

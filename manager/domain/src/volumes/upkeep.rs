@@ -8,7 +8,7 @@ use skep_state::State;
 
 use super::binding::is_of_global;
 use super::mounters::{Mounter, Mounters};
-use super::reports::{copy_on, is_absent, is_lost, retained_on, read_report};
+use super::reports::{copy_on, is_absent, is_lost, read_report, retained_on};
 use super::{backups, data_versions, tasks_with};
 
 /// The volume as it should be stored. `None`: it has ended.
@@ -20,7 +20,8 @@ pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume)
     let (mut next, users) = (volume.clone(), mounters.of_volume(volume));
     // No task would wait for this data, or it has moved away while its service had one replica.
     let has_moved = || {
-        retained_on(state, &volume.node_id, volume.name()).is_some() && users.iter().all(|user| user.consumer.is_single())
+        retained_on(state, &volume.node_id, volume.name()).is_some()
+            && users.iter().all(|user| user.consumer.is_single())
     };
     if volume.kind() == VolumeKind::Slot && is_lost(state, volume) && (!volume.has_data || has_moved()) {
         return None;

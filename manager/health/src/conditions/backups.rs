@@ -1,9 +1,9 @@
 //! Conditions of the backups of the swarm. Nodes report the failures of the schedules of single volumes: see `nodes`.
 
+use skep_domain::volumes::is_unavailable;
+use skep_domain::volumes::swarm_backups::{self, BackupPart};
 use skep_proto::v1::{BackupMode, ConditionKind, ConditionSubject};
 use skep_state::State;
-use skep_domain::volumes::swarm_backups::{BackupPart, self};
-use skep_domain::volumes::is_unavailable;
 
 use super::finding::{Finding, Findings};
 use super::subjects;
@@ -16,7 +16,11 @@ pub(super) fn derive(state: &State, findings: &mut Findings) {
         None | Some(BackupMode::Disabled) => return,
         Some(BackupMode::Restored) => {
             let message = "swarm backups are paused because this swarm was restored from a backup".to_owned();
-            return add(ConditionSubject::default(), message, "unless this is a test restore: skep swarm backups enable");
+            return add(
+                ConditionSubject::default(),
+                message,
+                "unless this is a test restore: skep swarm backups enable",
+            );
         }
         Some(BackupMode::Enabled) => {}
     }

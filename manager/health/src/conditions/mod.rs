@@ -35,10 +35,10 @@ mod swarm;
 mod tags;
 mod volumes;
 
+use skep_domain::services::listed_services;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{HealthReport, Role, Severity, SwarmTotals};
 use skep_state::{FindError, State};
-use skep_domain::services::listed_services;
 
 use finding::Findings;
 pub(crate) use finding::MAX_MESSAGE_CHARS;
@@ -78,7 +78,8 @@ pub fn of_object(state: &State, observed: &Observations, reference: &str) -> Res
 pub fn problems_of_stack(report: HealthReport, stack: &str) -> Vec<String> {
     const MAX_PROBLEMS: usize = 50;
     let critical = report.conditions.into_iter().filter(|condition| {
-        condition.severity() == Severity::Critical && condition.subject.as_ref().is_some_and(|subject| subject.stack == stack)
+        condition.severity() == Severity::Critical
+            && condition.subject.as_ref().is_some_and(|subject| subject.stack == stack)
     });
     critical.map(|condition| condition.message).take(MAX_PROBLEMS).collect()
 }

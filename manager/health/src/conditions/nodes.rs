@@ -423,12 +423,8 @@ fn disk(state: &State, node: &Node, disk: &DiskFault, effect: &str) -> (Finding,
     let (kind, predicate, hint) = match disk.state() {
         DiskState::Low => (ConditionKind::DiskLow, format!("is low on disk space: {free}"), usage),
         DiskState::Full | DiskState::Exhausted => (ConditionKind::DiskFull, format!("has a full disk: {free}"), usage),
-        DiskState::Failed => {
-            (ConditionKind::DiskError, explained("has disk errors", &disk.error), on(node, "dmesg"))
-        }
-        DiskState::Stalled => {
-            (ConditionKind::DiskHangs, "has an unresponsive disk".to_owned(), on(node, "dmesg"))
-        }
+        DiskState::Failed => (ConditionKind::DiskError, explained("has disk errors", &disk.error), on(node, "dmesg")),
+        DiskState::Stalled => (ConditionKind::DiskHangs, "has an unresponsive disk".to_owned(), on(node, "dmesg")),
     };
     let (found, danger) = match disk.volume.as_str() {
         "" => (finding(node, kind, &format!("{predicate}{effect}")), Danger::Disk),
@@ -445,7 +441,8 @@ fn overlay(state: &State, node: &Node, fault: &OverlayFault, peers: &[Arc<Node>]
     let is_plain = peers.iter().any(|peer| fault.node_ids.contains(&peer.id));
     let port = defaults::data_path_port(state);
     let (networks, port) = if is_plain { ("overlay", port) } else { ("encrypted", port.saturating_add(1)) };
-    let predicate = format!("has packet loss on {networks} networks to {}", names(peers.iter().map(|peer| peer.name())));
+    let predicate =
+        format!("has packet loss on {networks} networks to {}", names(peers.iter().map(|peer| peer.name())));
     let hint = match peers.first().filter(|_| peers.iter().all(|peer| absence(state, peer).is_some())) {
         // Without its daemon, a node does not learn of new nodes on its networks.
         Some(peer) => format!("{} sends no heartbeats; {}", peer.name(), on(peer, "systemctl status skep")),

@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use skep_domain::allocate::is_mesh;
+use skep_domain::facts::{FailedRequests, failed_requests};
+use skep_domain::nodes::{machine_answers, node_state};
+use skep_domain::routing::runs_router;
+use skep_domain::services::listed_services;
+use skep_domain::text::names;
+use skep_domain::verification::is_available;
 use skep_proto::id::{ServiceId, TaskId};
 use skep_proto::v1::{ConditionKind, Node, NodeState, Service, SubjectKind};
 use skep_state::State;
-use skep_domain::text::names;
-use skep_domain::services::listed_services;
-use skep_domain::allocate::is_mesh;
-use skep_domain::facts::{FailedRequests, failed_requests};
-use skep_domain::routing::runs_router;
-use skep_domain::verification::is_available;
-use skep_domain::nodes::{machine_answers, node_state};
 
 use super::finding::{Finding, Findings};
 use super::nodes::NodeCauses;
-use super::subjects::{node_name, self, task_name};
+use super::subjects::{self, node_name, task_name};
 
 pub(super) fn derive(state: &State, nodes: &NodeCauses, findings: &mut Findings) {
     let mut by_subject: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -23,17 +23,20 @@ pub(super) fn derive(state: &State, nodes: &NodeCauses, findings: &mut Findings)
         by_subject.entry((&report.fault.service_id, &report.fault.task_id)).or_default().push(report);
     }
     for ((service, task), reports) in by_subject {
-        let service =
-            state.service(ServiceId::new(service)).filter(|service| !service.removing && service.spec().replicas() != Some(0));
+        let service = state
+            .service(ServiceId::new(service))
+            .filter(|service| !service.removing && service.spec().replicas() != Some(0));
         let Some(found) = service.and_then(|service| failing(state, &service, TaskId::new(task), &reports)) else {
             continue;
         };
         let is_outage = |finding: &Finding| {
             finding.subject == found.subject && matches!(finding.kind, ConditionKind::Failed | ConditionKind::CrashLoop)
         };
-        let of_tasks = findings.iter().find(|(_, finding)| finding.subject.kind() == SubjectKind::Service && is_outage(finding));
-        let of_network =
-            || reports.iter().filter(|report| report.fault.status == 0).find_map(|report| nodes.network_fault(report.node));
+        let of_tasks =
+            findings.iter().find(|(_, finding)| finding.subject.kind() == SubjectKind::Service && is_outage(finding));
+        let of_network = || {
+            reports.iter().filter(|report| report.fault.status == 0).find_map(|report| nodes.network_fault(report.node))
+        };
         let cause = of_tasks.map(|(id, _)| id).or_else(of_network);
         findings.add(found.caused_by(cause));
     }

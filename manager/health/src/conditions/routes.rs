@@ -1,10 +1,10 @@
 //! Conditions of the host names of services, and of their certificates.
 
+use skep_domain::routing::report::{RouteProblem, RouteReport};
+use skep_domain::routing::{floating, unattended_routers};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, ConditionSubject};
 use skep_state::State;
-use skep_domain::routing::report::{RouteProblem, RouteReport};
-use skep_domain::routing::{floating, unattended_routers};
 
 use super::finding::{Finding, Findings};
 use super::nodes::NodeCauses;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use skep_domain::services::counts::{TaskCounts, count_tasks};
+use skep_domain::services::listed_services;
 use skep_proto::id::{NodeId, ServiceId, StackId, StackSourceId, VolumeId};
 use skep_proto::v1::{ConditionKind, ConditionSubject, ObjectState, SubjectKind};
 use skep_state::{FindError, State};
-use skep_domain::services::counts::{TaskCounts, count_tasks};
-use skep_domain::services::listed_services;
 
 use super::finding::{Finding, Findings};
 use super::subjects;
@@ -87,11 +87,12 @@ impl Selected {
     /// A word for each object without conditions, and the tasks of a node.
     pub(super) fn states(&self, state: &State, findings: &Findings, is_current: bool) -> Vec<ObjectState> {
         let describe = |subject: &ConditionSubject| {
-            let word = match findings.iter().any(|(_, found)| found.subject == *subject || self.affects_data_node(found)) {
-                true => "",
-                false if is_current => word_without_conditions(state, subject),
-                false => "unknown",
-            };
+            let word =
+                match findings.iter().any(|(_, found)| found.subject == *subject || self.affects_data_node(found)) {
+                    true => "",
+                    false if is_current => word_without_conditions(state, subject),
+                    false => "unknown",
+                };
             ObjectState { subject: Some(subject.clone()), state: word.to_owned(), tasks: tasks_of_node(state, subject) }
         };
         self.subjects.iter().map(describe).collect()

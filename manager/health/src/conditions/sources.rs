@@ -8,8 +8,8 @@ use skep_proto::id::StackId;
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::ConditionKind::{CommitRefused, NotFollowing};
 use skep_proto::v1::StackSource;
-use skep_state::State;
 use skep_stacks::stack::failed_request;
+use skep_state::State;
 
 use super::finding::{Finding, Findings, explained};
 use super::subjects;
@@ -65,7 +65,8 @@ fn refusal(source: &StackSource) -> Option<Finding> {
 fn failure(state: &State, source: &StackSource) -> Option<Finding> {
     let (name, attempt) = (&source.id, source.attempt());
     let stack = state.stack(StackId::new(name)).filter(|stack| !stack.removing && !source.is_paused)?;
-    let (failed, newest) = (failed_request(&stack).filter(|deployment| deployment.number == attempt.revision)?, stack.newest()?);
+    let (failed, newest) =
+        (failed_request(&stack).filter(|deployment| deployment.number == attempt.revision)?, stack.newest()?);
     let commit = short_commit(&attempt.commit);
     let what = format!("stack {name}: commit {commit} failed to deploy (revision {})", failed.number);
     let hint = format!("push a fix; to retry this commit: skep stack follow {name}");

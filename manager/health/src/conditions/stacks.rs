@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, Severity, SubjectKind};
-use skep_state::State;
 use skep_stacks::stack::{MONITORING_PERIOD, StackState, missing_services, state_of};
+use skep_state::State;
 
 use super::finding::{Finding, FindingId, Findings, explained};
 use super::subjects;
@@ -56,7 +56,8 @@ pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
             }
             StackState::HalfDeployed { revision, cause, since } => {
                 let predicate = explained(&format!("is partly deployed because revision {revision} failed"), cause);
-                let way_back = if stack.deployments.iter().any(|deployment| deployment.is_good()) { "rollback" } else { "rm" };
+                let way_back =
+                    if stack.deployments.iter().any(|deployment| deployment.is_good()) { "rollback" } else { "rm" };
                 let hint = format!("deploy it again, or: skep stack {way_back} {name}");
                 finding(ConditionKind::HalfDeployed, &predicate).since(since).hint(hint).caused_by(obstacle)
             }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use skep_domain::services::listed_services;
 use skep_proto::id::VolumeId;
 use skep_proto::v1::{ConditionSubject, Node, Service, SubjectKind, Task};
 use skep_state::State;
-use skep_domain::services::listed_services;
 
 pub(super) fn node(node: &Node) -> ConditionSubject {
     ConditionSubject {
@@ -59,4 +59,3 @@ pub(super) fn task_name(state: &State, service: &Service, task: &Task) -> String
 pub(super) fn node_name(state: &State, task: &Task) -> String {
     state.node_of(task).map_or_else(|| task.node_id.clone(), |node| node.name().to_owned())
 }
-

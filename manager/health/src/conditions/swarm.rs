@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::Hinted;
+use skep_domain::text::names;
+use skep_plan::cluster::rotation::is_outdated;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, ConditionSubject, Node, NodeState, NotificationTarget};
 use skep_state::State;
-use skep_plan::cluster::rotation::is_outdated;
-use skep_domain::text::names;
 
 use super::finding::{Finding, Findings};
 use super::nodes::NodeCauses;
@@ -52,7 +52,8 @@ pub(super) fn derive(state: &State, observed: &Observations, nodes: &NodeCauses,
         Consensus::Unconfirmed(reason) => Some(no_leader(state, observed, reason)),
         Consensus::Stalled { is_disk_full } => Some(stalled(*is_disk_full)),
     };
-    let targets = state.notification_targets().filter(|target| outbox::is_failing(target)).map(|target| not_notified(target));
+    let targets =
+        state.notification_targets().filter(|target| outbox::is_failing(target)).map(|target| not_notified(target));
     for found in [conflict, consensus, rotation(state, observed, nodes)].into_iter().flatten().chain(targets) {
         findings.add(found);
     }
@@ -121,8 +122,7 @@ fn fragile_quorum(state: &State, observed: &Observations, nodes: &NodeCauses) ->
         let message = "quorum at risk: with 2 managers, the swarm needs both; add a third one";
         return Some(finding(ConditionKind::FragileQuorum, message).notice().hint("skep node promote NODE"));
     };
-    let message =
-        format!("quorum at risk: {reachable} of {voters} managers reachable");
+    let message = format!("quorum at risk: {reachable} of {voters} managers reachable");
     let hint = format!("bring back {}", names(missing.iter().map(|node| node.name())));
     // The time of a node that is ready says nothing about its manager.
     let since = (first.status().state() != NodeState::Ready).then(|| first.status().since());
@@ -141,8 +141,7 @@ fn rotation(state: &State, observed: &Observations, nodes: &NodeCauses) -> Optio
     let Some(stuck) = stuck else {
         return Some(finding(ConditionKind::CaRotation, "the root CA is being rotated").notice().since(since));
     };
-    let message =
-        format!("root CA rotation is stuck: no new certificate on {waiting}, so the old CA stays valid");
+    let message = format!("root CA rotation is stuck: no new certificate on {waiting}, so the old CA stays valid");
     let hint = match stuck.status().state() {
         NodeState::Down => format!("start {0}; if it is lost: skep node rm {0}", stuck.name()),
         _ => format!("run \"skep info\" on {}", stuck.name()),

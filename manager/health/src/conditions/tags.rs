@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use skep_common::labels::IMAGE_FOLLOW;
+use skep_domain::volumes::utc;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::ConditionKind;
+use skep_stacks::tags::following::{self, FollowingService, TagStatus};
 use skep_state::State;
-use skep_stacks::tags::following::{FollowingService, TagStatus, self};
-use skep_domain::volumes::utc;
 
 use super::finding::{Finding, Findings};
 use super::subjects;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_domain::volumes::{Mounters, VolumeProblem, divided, is_of_global, left_behind, problems};
+use skep_plan::standby::{self, Unprotected};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{ConditionKind, MovePhase, NodeState, Service, Volume, VolumeKind, VolumeState};
 use skep_state::State;
-use skep_plan::standby::{Unprotected, self};
-use skep_domain::volumes::{Mounters, VolumeProblem, divided, is_of_global, left_behind, problems};
 
 use super::finding::{Finding, FindingId, Findings, explained};
 use super::nodes::{Danger, NodeCauses};
@@ -103,15 +103,18 @@ fn unprotected(state: &State, now: UnixTime, nodes: &NodeCauses, findings: &mut 
         };
         let Some(unprotected) = unprotected else { continue };
         let reason = unprotected.to_string();
-        let message = format!("volume {} is not protected against node failure: {}", volume.id, reason.lines().next().unwrap_or_default());
+        let message = format!(
+            "volume {} is not protected against node failure: {}",
+            volume.id,
+            reason.lines().next().unwrap_or_default()
+        );
         let found = Finding::new(&subjects::volume(state, &volume.id), ConditionKind::Unprotected, message);
         let has_failed = volume.last_move.as_ref().is_some_and(|last| last.phase() != MovePhase::Done);
         findings.add(match unprotected {
             Unprotected::Incomplete(_) | Unprotected::Unfenced(_) => found.notice(),
             Unprotected::Unconverted if !has_failed => found.notice(),
-            Unprotected::Away(_) => {
-                found.caused_by(volume.standby.as_ref().and_then(|standby| nodes.obstacle(NodeId::new(&standby.node_id))))
-            }
+            Unprotected::Away(_) => found
+                .caused_by(volume.standby.as_ref().and_then(|standby| nodes.obstacle(NodeId::new(&standby.node_id)))),
             _ => found,
         });
     }
@@ -132,10 +135,13 @@ fn last_move(
             true => finding(ConditionKind::Moving, "is stuck in a move: waiting for the new node to confirm it")
                 .critical()
                 .hint(format!("on {target}: skep info")),
-            false if moving.is_conversion() => finding(ConditionKind::Moving, "is being converted for replication").notice(),
-            false if moving.is_failover => {
-                finding(ConditionKind::Moving, &format!("is failing over to {target}: waiting for the primary's lease to expire"))
+            false if moving.is_conversion() => {
+                finding(ConditionKind::Moving, "is being converted for replication").notice()
             }
+            false if moving.is_failover => finding(
+                ConditionKind::Moving,
+                &format!("is failing over to {target}: waiting for the primary's lease to expire"),
+            ),
             false => finding(ConditionKind::Moving, &format!("is moving to {target}")).notice(),
         };
         return Some(found.since(UnixTime::from_ns(moving.started_ns)));
@@ -155,9 +161,6 @@ fn last_move(
     }
     let failed = volume.last_move.as_ref().filter(|last| last.phase() == MovePhase::Failed)?;
     let at = UnixTime::from_ns(failed.checked_ns);
-    let found = finding(
-        ConditionKind::MoveFailed,
-        &explained("was not moved", &failed.error),
-    );
+    let found = finding(ConditionKind::MoveFailed, &explained("was not moved", &failed.error));
     (now.since(at) < FAILED_MOVE_SHOWN).then(|| found.notice().since(at))
 }

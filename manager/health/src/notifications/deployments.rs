@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use skep_common::{shortened, text};
+use skep_domain::rollout::Rollout;
+use skep_domain::services::listed_services;
 use skep_proto::id::{ServiceId, StackId};
 use skep_proto::v1::{
     Condition, ConditionSubject, DeploymentResult, Service, Severity, Stack, SubjectKind, UpdateStatus,
 };
-use skep_state::State;
-use skep_domain::services::listed_services;
 use skep_stacks::stack::{StackState, state_of};
-use skep_domain::rollout::Rollout;
+use skep_state::State;
 
 use crate::conditions::{MAX_MESSAGE_CHARS, subjects};
 
@@ -41,7 +41,8 @@ pub(crate) fn starts(state: &State) -> BTreeMap<String, i64> {
 
 /// Whether the managers are deploying, updating or rolling back a stack or service.
 pub(super) fn is_in_progress(state: &State, subject: &ConditionSubject) -> bool {
-    let stack_is_deploying = || state.stack(StackId::new(&subject.stack)).is_some_and(|stack| stack.deploying().is_some());
+    let stack_is_deploying =
+        || state.stack(StackId::new(&subject.stack)).is_some_and(|stack| stack.deploying().is_some());
     let rollout = || state.service(ServiceId::new(&subject.id)).map(|service| Rollout::of(&service));
     match subject.kind() {
         SubjectKind::Stack => stack_is_deploying(),
@@ -52,8 +53,8 @@ pub(super) fn is_in_progress(state: &State, subject: &ConditionSubject) -> bool 
 
 fn of_stack(stack: &Stack) -> Option<FailedDeployment> {
     let mut deployments = stack.deployments.iter();
-    let failed =
-        deployments.find(|deployment| matches!(deployment.result(), DeploymentResult::Failed | DeploymentResult::RolledBack))?;
+    let failed = deployments
+        .find(|deployment| matches!(deployment.result(), DeploymentResult::Failed | DeploymentResult::RolledBack))?;
     let (name, number) = (&stack.id, failed.number);
     let what = if failed.undoes == 0 { format!("revision {number}") } else { "the rollback".to_owned() };
     let is_undone = stack.deployments.iter().any(|later| later.undoes == number);

@@ -10,6 +10,7 @@ mod deployments;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_admission::validate;
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
@@ -17,10 +18,9 @@ use skep_proto::v1::{
     NotificationTarget, Severity, SubjectKind,
 };
 use skep_state::State;
-use skep_admission::validate;
 
-use causes::{Cause, Causes, Topic};
 use crate::outbox;
+use causes::{Cause, Causes, Topic};
 
 /// How long a condition has to last before it is announced. A restart of a task or a daemon takes less.
 const BEGIN_HOLD: Duration = Duration::from_secs(10);

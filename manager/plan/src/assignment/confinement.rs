@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use skep_domain::nodes::addresses;
+use skep_domain::routing::{self, record};
 use skep_proto::id::{NodeId, StackGrantsId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{Assignment, GrantKind, MachineAssignment, Node, PortConfig, StackGrants, StackPolicy, Task};
 use skep_state::State;
-use skep_domain::nodes::addresses;
-use skep_domain::routing::{record, self};
 
 use super::tasks;
 
@@ -47,9 +47,7 @@ pub(super) fn is_in_use(state: &State) -> bool {
 /// Whether a node receives the [`machine`] of each node.
 pub(super) fn needs_machines(state: &State, node_id: &NodeId) -> bool {
     let has_task = || is_in_use(state) && tasks::assigned_tasks(state, node_id).any(|task| is_confined(state, task));
-    state
-        .node(node_id)
-        .is_some_and(|node| node.manager.is_some() || has_task())
+    state.node(node_id).is_some_and(|node| node.manager.is_some() || has_task())
 }
 
 pub(super) fn machines(state: &State) -> impl Iterator<Item = Assignment> {
@@ -75,7 +73,8 @@ pub(super) fn machine(state: &State, node: &Node) -> Assignment {
 
 /// Whether there are routers, and none gives the addresses of a node more than it gives a stranger.
 pub(super) fn is_untrusted_by_routers(state: &State, node: &Node) -> bool {
-    let routed: Vec<_> = state.services().filter(|service| !service.removing).filter_map(|service| service.spec().http()).collect();
+    let routed: Vec<_> =
+        state.services().filter(|service| !service.removing).filter_map(|service| service.spec().http()).collect();
     let settings = record::stored(state);
     let proxies = settings.settings().router().trusted_proxies.iter().filter_map(|range| range.parse::<IpNet>().ok());
     let mut trusted = routed.iter().flat_map(|http| &http.allow_from).flatten().copied().chain(proxies);

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::bytes::Bytes;
+use skep_domain::nodes::is_unreachable;
+use skep_domain::routing::{self, record};
 use skep_proto::id::{Id, NetworkId, NodeId, OwnedNetworkId, OwnedNodeId, OwnedTaskId, ServiceId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{Assignment, AssignmentKey, AssignmentKind, Node, Service, Task};
 use skep_state::{Difference, State};
-use skep_domain::routing::{record, self};
-use skep_domain::nodes::is_unreachable;
 
 use super::network::{self, Scope};
 use super::tasks::is_assigned;
@@ -217,7 +217,8 @@ impl Changes<'_> {
             self.service(old.as_deref(), new.as_deref());
         }
         for grants in difference.stack_grants.iter().filter_map(|(old, new)| new.as_ref().or(old.as_ref())) {
-            let services = self.new.services().filter(|service| service.spec().annotations().stack() == Some(grants.id.as_str()));
+            let services =
+                self.new.services().filter(|service| service.spec().annotations().stack() == Some(grants.id.as_str()));
             services.for_each(|service| self.send_tasks_again(service.id()));
         }
         for (old, new) in &difference.nodes {

@@ -10,15 +10,17 @@
 
 mod confinement;
 mod delta;
+pub mod images;
 mod network;
 mod node;
 mod tasks;
-pub mod images;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_common::labels::ports;
+use skep_domain::defaults;
+use skep_domain::routing::{self, record};
 use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
@@ -26,8 +28,6 @@ use skep_proto::v1::{
     TaskSpec,
 };
 use skep_state::State;
-use skep_domain::routing::{record, self};
-use skep_domain::defaults;
 
 use crate::cluster::rotation;
 use crate::images::{copies, requests};

@@ -3,14 +3,14 @@
 use prost::Message;
 use prost::bytes::Bytes;
 use skep_common::template;
+use skep_domain::allocate::is_mesh;
+use skep_domain::nodes::is_unreachable;
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::{
     Assignment, AssignmentKey, Network, NetworkAssignment, NetworkChange, NetworkPeer, Node, PortConfig, Service,
     ServiceAssignment, ServiceEndpoint, Task, assignment::Kind,
 };
 use skep_state::{Owner, State};
-use skep_domain::allocate::is_mesh;
-use skep_domain::nodes::is_unreachable;
 
 /// Maximum size in bytes of a part of a change, unless a single item is larger. Much less than the maximum message
 /// size.

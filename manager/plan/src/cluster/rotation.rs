@@ -4,9 +4,9 @@
 //! without a new certificate, it could not connect any more. The managers tell each outdated node to renew its
 //! certificate ([`crate::assignment`]), with which it also gets the root certificate that nodes trust now.
 
-use skep_proto::v1::{Cluster, Node};
-use skep_domain::round::draft::Draft;
 use skep_domain::round::dirty::Straggler;
+use skep_domain::round::draft::Draft;
+use skep_proto::v1::{Cluster, Node};
 
 /// Whether a node needs another certificate, because another CA signs certificates now, or nodes trust another root.
 pub fn is_outdated(cluster: &Cluster, node: &Node) -> bool {

@@ -1,12 +1,12 @@
 //! Agrees on the version of replicated objects that all managers know.
 //!
 //! A manager drops the fields that it does not know: from its copy of the state, and, as the leader, from all copies.
-//! So the version in the state rises when the last manager has a newer version, and only then new fields are used. A
-//! manager with an older version that reads this version stops.
+//! So the version in the state rises when the last manager runs a newer binary, and only then new fields are used. A
+//! manager with an older binary that reads this version stops.
 
+use skep_domain::round::draft::Draft;
 use skep_proto::formats;
 use skep_proto::v1::Cluster;
-use skep_domain::round::draft::Draft;
 
 /// Raises the cluster's version when all managers know a higher one.
 pub(crate) fn run(draft: &mut Draft<'_>) {
@@ -32,7 +32,9 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
 pub fn node_refusal(binary: u32) -> Option<String> {
     let oldest = formats::OLDEST_WIRE;
     (binary < oldest).then(|| {
-        format!("the node is too old for this swarm, which needs wire version {oldest}: install a newer version of Skep")
+        format!(
+            "the node is too old for this swarm, which needs wire version {oldest}: install a newer version of Skep"
+        )
     })
 }
 

@@ -8,11 +8,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_domain::facts::{Taint, taint};
+use skep_domain::nodes::{has_registered, node_state};
 use skep_proto::id::NodeId;
 use skep_proto::v1::{Node, NodeState};
 use skep_state::{Difference, State};
-use skep_domain::nodes::{has_registered, node_state};
-use skep_domain::facts::{Taint, taint};
 
 use super::usage;
 
@@ -61,9 +61,7 @@ fn keepers(state: &State) -> Vec<&NodeId> {
         return Vec::new();
     }
     let can_keep = |node: &&Arc<Node>| {
-        has_registered(node)
-            && node_state(node) != NodeState::Down
-            && taint(state, node.id()) < Some(Taint::DiskFull)
+        has_registered(node) && node_state(node) != NodeState::Down && taint(state, node.id()) < Some(Taint::DiskFull)
     };
     let mut keepers: Vec<&NodeId> = state.managers().filter(can_keep).map(|node| node.id()).collect();
     let workers = state.nodes().filter(|node| node.manager.is_none()).filter(can_keep);

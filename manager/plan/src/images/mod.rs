@@ -7,12 +7,12 @@ pub mod usage;
 
 use std::collections::BTreeSet;
 
+use skep_domain::nodes::node_state;
+use skep_domain::rollout::Rollout;
 use skep_proto::id::{ImageNameId, NodeId};
 use skep_proto::image;
 use skep_proto::v1::{ContainerSpec, NamedImage, NodeState};
 use skep_state::State;
-use skep_domain::rollout::Rollout;
-use skep_domain::nodes::node_state;
 
 pub use usage::{references, used};
 

@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_admission::access::repository;
 use skep_proto::id::ImageNameId;
 use skep_proto::image::tagged_name;
 use skep_proto::v1::{Action, ImageName, ImageNameChange, ImageNaming, NamedImage};
 use skep_state::State;
-use skep_admission::access::repository;
 
 use super::usage;
 

@@ -8,8 +8,7 @@ use skep_state::State;
 /// The requests that a node has to answer.
 pub(crate) fn of_node(state: &State, node_id: &NodeId) -> Vec<ImageRequest> {
     let all = state.deploying_stacks().flat_map(|stack| handovers(stack));
-    all
-        .filter(|handover| handover.node_ids.iter().any(|id| id == node_id.as_str()))
+    all.filter(|handover| handover.node_ids.iter().any(|id| id == node_id.as_str()))
         .filter_map(|handover| handover.request.clone())
         .collect()
 }

@@ -34,7 +34,7 @@ use skep_domain::defaults;
 use skep_domain::nodes::{node_name, node_state};
 use skep_domain::round::draft::Draft;
 use skep_domain::volumes::moves::{ActiveMove, active, report, with_record};
-use skep_domain::volumes::pair::answers;
+use skep_domain::volumes::pair::is_reachable;
 use skep_domain::volumes::{self, Mounters};
 use skep_proto::id::NodeId;
 use skep_proto::v1::{MovePhase, NodeChange, Task, Volume, VolumeMove};
@@ -93,7 +93,9 @@ fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> Mo
     MoveSituation {
         source: party(&active.record.source_node_id),
         target: party(&active.record.target_node_id),
-        source_answers: state.node(NodeId::new(&active.record.source_node_id)).is_some_and(|source| answers(&source)),
+        source_answers: state
+            .node(NodeId::new(&active.record.source_node_id))
+            .is_some_and(|source| is_reachable(&source)),
         has_all_volumes: active.volumes.len() == active.record.volumes.len(),
         user: users.first().map(|task| task.name.clone()),
         stop_grace: services.map(|service| defaults::stop_grace(&service)).max().unwrap_or_default(),

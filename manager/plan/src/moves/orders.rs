@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_domain::verification::is_available;
+use skep_domain::volumes;
+use skep_domain::volumes::moves::{ActiveMove, active};
 use skep_proto::id::{NodeFactsId, NodeId, OwnedNodeId, VolumeId};
 use skep_proto::v1::{
     ContainerSpec, MoveOrder, MoveOrders, MovePhase, MovedVolume, NodeFacts, Task, Volume, VolumeMove,
 };
 use skep_state::{Difference, State};
-use skep_domain::volumes::moves::{ActiveMove, active};
-use skep_domain::verification::is_available;
-use skep_domain::volumes;
 
 use crate::slot_spec;
 

@@ -10,15 +10,15 @@ use std::sync::Arc;
 
 use skep_common::Hinted;
 use skep_common::labels::BackupPlan;
+use skep_domain::nodes::{node_name, node_state};
+use skep_domain::volumes::group::{VolumeGroup, locate};
+use skep_domain::volumes::move_error::MoveError;
+use skep_domain::volumes::pair::Pair;
+use skep_domain::volumes::{self, Mounters, needs_recovery, utc};
 use skep_proto::id::{NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, MovePhase, Node, NodeState, Volume, VolumeKind, VolumeMove};
 use skep_state::State;
-use skep_domain::volumes::group::{VolumeGroup, locate};
-use skep_domain::volumes::move_error::MoveError;
-use skep_domain::volumes::pair::Pair;
-use skep_domain::volumes::{Mounters, needs_recovery, self, utc};
-use skep_domain::nodes::{node_name, node_state};
 
 use super::request::{MoveMode, needs_subvolume, put, require_usable, start};
 use crate::schedule::{NoVacancy, Vacancies};
@@ -116,10 +116,11 @@ impl<'a> LostVolumes<'a> {
     /// # Errors
     /// There are none.
     pub fn of(state: &'a State, name: &str) -> Result<Self, Hinted> {
-        let first = state.volume(VolumeId::new(name)).filter(|volume| volume.kind() == VolumeKind::Named).ok_or_else(|| {
-            let hint = "\"skep volume ls --all\" lists the volumes; for any other one, use \"skep volume restore\"";
-            Hinted::new(format!("no service follows a volume {name} from node to node"), hint)
-        })?;
+        let first =
+            state.volume(VolumeId::new(name)).filter(|volume| volume.kind() == VolumeKind::Named).ok_or_else(|| {
+                let hint = "\"skep volume ls --all\" lists the volumes; for any other one, use \"skep volume restore\"";
+                Hinted::new(format!("no service follows a volume {name} from node to node"), hint)
+            })?;
         let mounters = Mounters::new(state);
         let group = VolumeGroup::across_nodes(state, &mounters, Volume::clone(&first)).map_err(|error| {
             Hinted::new(error.to_string(), "use \"skep volume restore\" and \"skep volume move --adopt --force\"")
@@ -128,10 +129,9 @@ impl<'a> LostVolumes<'a> {
             group.volumes.into_values().partition(|volume| needs_recovery(state, volume));
         // Its tasks would refuse a plain volume with this name.
         let has_options = |name: &str| {
-            mounters
-                .of(name)
-                .iter()
-                .any(|user| user.mount.volume.iter().flat_map(|options| &options.driver).any(|driver| !driver.options.is_empty()))
+            mounters.of(name).iter().any(|user| {
+                user.mount.volume.iter().flat_map(|options| &options.driver).any(|driver| !driver.options.is_empty())
+            })
         };
         if let Some(volume) = volumes.iter().find(|volume| has_options(&volume.id)) {
             let hint =
@@ -181,7 +181,9 @@ impl<'a> LostVolumes<'a> {
         snapshots: &[String],
     ) -> Result<Recovery, Hinted> {
         let (state, mut warnings, mut copies) = (self.state, Vec::new(), BTreeMap::new());
-        let exists = |id: &str| repositories.iter().flat_map(|repository| &repository.snapshots).any(|copy| copy.begins_with(id));
+        let exists = |id: &str| {
+            repositories.iter().flat_map(|repository| &repository.snapshots).any(|copy| copy.begins_with(id))
+        };
         if let Some(id) = snapshots.iter().find(|id| !exists(id)) {
             let message = format!("no repository that can be read has a snapshot {id} of a lost volume");
             return Err(Hinted::new(message, "\"skep volume backups\" lists the snapshots"));
@@ -223,7 +225,10 @@ impl<'a> LostVolumes<'a> {
         }
         let mut primaries = self.volumes.iter().filter_map(|volume| state.node(volume.node_id()));
         warnings.extend(primaries.find(|primary| node_state(primary) == NodeState::Down).map(|primary| {
-            format!("if node {} is only cut off, its tasks may still write to their copy; switch it off", primary.name())
+            format!(
+                "if node {} is only cut off, its tasks may still write to their copy; switch it off",
+                primary.name()
+            )
         }));
         let group = VolumeGroup::exactly(state, &Mounters::new(state), &Vec::from_iter(copies.keys().cloned()));
         let to_subvolume = needs_subvolume(state, &group, &node.id);
@@ -272,9 +277,13 @@ pub fn adopt(
         }
         let (_, new) = start(state, name, target, MoveMode::ForcedAdopt, &format!("{id}-{number}"), now)?;
         // With one record, the volumes also switch or fail together.
-        let is_plain =
-            |record: &VolumeMove| record.id.starts_with(id) && record.standby_id.is_empty() && record.phase() == MovePhase::Copying;
-        match records.iter_mut().find(|record| is_plain(record) && is_plain(&new) && record.source_node_id == new.source_node_id) {
+        let is_plain = |record: &VolumeMove| {
+            record.id.starts_with(id) && record.standby_id.is_empty() && record.phase() == MovePhase::Copying
+        };
+        match records
+            .iter_mut()
+            .find(|record| is_plain(record) && is_plain(&new) && record.source_node_id == new.source_node_id)
+        {
             Some(shared) => shared.volumes.push(name.clone()),
             None => records.push(new),
         }
@@ -356,7 +365,10 @@ fn check_backups(
         }
         warnings.push(message);
     }
-    let last = repositories.iter().filter(|repository| repository.is_of_swarm).filter_map(|repository| repository.snapshots.last());
+    let last = repositories
+        .iter()
+        .filter(|repository| repository.is_of_swarm)
+        .filter_map(|repository| repository.snapshots.last());
     let unrecorded = last.filter(|copy| copy.snapshot() != Some(recorded.snapshot.as_str()));
     let unrecorded = unrecorded.max_by_key(|copy| copy.content_ns);
     let offer = |copy: &CandidateCopy| {
@@ -389,8 +401,8 @@ fn newest(
     let is_newer = |ns: i64| best.as_ref().is_none_or(|best| ns > best.content_ns);
     let unrecorded = check_backups(state, volume, repositories, is_newer, warnings)?;
     let unconfirmed = volumes::retaining_nodes(state, name).map(|(node, at_ns)| (node.id.clone(), at_ns));
-    let unconfirmed =
-        unconfirmed.chain(volumes::copies(state, name).into_iter().map(|(node, copy)| (node.id.clone(), copy.changed_ns)));
+    let unconfirmed = unconfirmed
+        .chain(volumes::copies(state, name).into_iter().map(|(node, copy)| (node.id.clone(), copy.changed_ns)));
     let others = unconfirmed.chain(away.iter().filter_map(|copy| Some((copy.node_id()?.to_owned(), copy.content_ns))));
     let is_other = |id: &str| id != volume.node_id && usable.iter().all(|copy| copy.node_id() != Some(id));
     let other = others.filter(|(id, at_ns)| is_other(id) && is_newer(*at_ns)).max_by_key(|(_, at_ns)| *at_ns);
@@ -434,6 +446,10 @@ fn on_nodes(state: &State, volume: &Volume) -> Vec<CandidateCopy> {
         source: CopySource::Standby(pair.standby.node_id.clone()),
         content_ns: pair.content_at().unwrap_or_default().as_ns(),
     });
-    let former = volume.standby.iter().flat_map(|standby| &standby.former).map(|(node_id, until_ns)| earlier(node_id, *until_ns));
+    let former = volume
+        .standby
+        .iter()
+        .flat_map(|standby| &standby.former)
+        .map(|(node_id, until_ns)| earlier(node_id, *until_ns));
     [earlier(&volume.node_id, i64::MAX), on_source, standby].into_iter().chain(former).flatten().collect()
 }

@@ -1,17 +1,17 @@
 //! Starts and cancels moves. Everything that the managers can know is checked before anything changes.
 
+use skep_domain::nodes::{node_name, node_state};
+use skep_domain::verification::is_available;
+use skep_domain::volumes::eligibility::require_eligible;
+use skep_domain::volumes::group::{VolumeGroup, locate};
+use skep_domain::volumes::move_error::MoveError;
+use skep_domain::volumes::moves::{ActiveMove, MAX_MOVES, absence, active, with_record};
+use skep_domain::volumes::pair::{Pair, failover_of, unsupported_reason};
+use skep_domain::volumes::{self, Consumer, Mounters};
 use skep_proto::id::{NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, MovePhase, Node, Standby, Volume, VolumeMove};
 use skep_state::State;
-use skep_domain::volumes::eligibility::require_eligible;
-use skep_domain::volumes::group::{VolumeGroup, locate};
-use skep_domain::volumes::moves::{ActiveMove, MAX_MOVES, absence, active, with_record};
-use skep_domain::volumes::move_error::MoveError;
-use skep_domain::volumes::pair::{Pair, failover_of, unsupported_reason};
-use skep_domain::volumes::{Consumer, Mounters, self};
-use skep_domain::nodes::{node_name, node_state};
-use skep_domain::verification::is_available;
 
 use crate::schedule::{NoVacancy, Vacancies};
 

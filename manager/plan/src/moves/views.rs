@@ -3,21 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_domain::nodes::{is_lost, node_name, node_state};
+use skep_domain::verification;
+use skep_domain::volumes::Mounters;
+use skep_domain::volumes::group::VolumeGroup;
+use skep_domain::volumes::moves::{absence, report};
 use skep_proto::id::{NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{MovePhase, Service, Shortfall, Task, VolumeMove, VolumeMoveView};
 use skep_state::State;
-use skep_domain::volumes::group::VolumeGroup;
-use skep_domain::volumes::moves::{absence, report};
-use skep_domain::volumes::Mounters;
-use skep_domain::nodes::{is_lost, node_name, node_state};
-use skep_domain::verification;
 
 use super::request::running_move;
 use crate::orchestrate::restart;
-use crate::progress::change;
 use crate::progress;
+use crate::progress::change;
 
 /// How long clients wait for the target to confirm the switch.
 const SWITCH_TIMEOUT: Duration = Duration::from_mins(1);

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, ReplacementCause, ReplacementOrder, Task, Wait};
+use skep_domain::nodes::is_lost;
+use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::slots::{Slot, SlotState, Slots};
 use skep_domain::services::target::Target;
-use skep_domain::rollout::{Rollout, self};
-use skep_domain::verification::{Verification, is_available, self};
-use skep_domain::nodes::is_lost;
+use skep_domain::verification::{self, Verification, is_available};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{FailureAction, ReplacementCause, ReplacementOrder, Task, Wait};
 
 use super::restart;
 
@@ -87,11 +87,15 @@ impl SlotBudget {
             return self.after_delay(target, at, now);
         }
         let is_new = |task: &Task| rollout.is_active() && !target.is_outdated(task);
-        if let Some(Verification::Starting(Some(deadline))) = slot.successor.or(slot.current).map(|task| verification::of(task, now)) {
+        if let Some(Verification::Starting(Some(deadline))) =
+            slot.successor.or(slot.current).map(|task| verification::of(task, now))
+        {
             self.changes_at(deadline);
         }
-        if let Some(until) =
-            slot.successor.or(slot.current).and_then(|task| verification::silence_deadline(target.state, target.service, task))
+        if let Some(until) = slot
+            .successor
+            .or(slot.current)
+            .and_then(|task| verification::silence_deadline(target.state, target.service, task))
         {
             if until <= now {
                 return Share::None;
@@ -103,7 +107,9 @@ impl SlotBudget {
                 Share::Down
             }
             (_, Some(new)) if new.is_blocked() => Share::Blocked,
-            (Some(old), Some(new)) if verification::is_in_crash_loop(new) && is_available(target.state, old) => Share::None,
+            (Some(old), Some(new)) if verification::is_in_crash_loop(new) && is_available(target.state, old) => {
+                Share::None
+            }
             (Some(old), Some(new)) if new.is_prepared() && is_available(target.state, old) => Share::Preparing,
             (_, Some(_)) => Share::Verifying,
             // A task that waits for a move starts soon, so it keeps its share.

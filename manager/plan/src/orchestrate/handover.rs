@@ -4,12 +4,12 @@
 //! A deployment sets `Service.yields_to`, and clears it in the step of the service. The specification stays as it is,
 //! so neither a user's change nor a rollback can start a second writer, or keep the service stopped.
 
+use skep_domain::nodes::is_lost;
+use skep_domain::round::draft::Draft;
+use skep_domain::volumes::written;
 use skep_proto::id::StackId;
 use skep_proto::v1::Service;
 use skep_state::State;
-use skep_domain::round::draft::Draft;
-use skep_domain::volumes::written;
-use skep_domain::nodes::is_lost;
 
 /// Returns whether a service that yields has to stay without tasks. Lets it run again if the deployment has ended
 /// early, and the other does not have its data.
@@ -45,4 +45,3 @@ pub fn has_writing_task(state: &State, service: &Service, data: &str) -> bool {
         state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal() && !is_lost(state, task));
     running.filter_map(|task| state.spec_of(task)).any(|spec| written(spec.container()).any(|own| own == data))
 }
-

@@ -1,11 +1,11 @@
 //! Says why the task of a slot should be replaced. Rollouts, drains and rebalancing only appear here; `step` treats all
 //! of them alike.
 
-use skep_proto::v1::{Availability, Node, ReplacementCause, ReplacementOrder, Task, UpdateOrder};
-use skep_domain::services::target::Target;
 use skep_domain::constraint::Class;
-use skep_domain::rollout::{Rollout, self};
+use skep_domain::rollout::{self, Rollout};
+use skep_domain::services::target::Target;
 use skep_domain::volumes::follows_data;
+use skep_proto::v1::{Availability, Node, ReplacementCause, ReplacementOrder, Task, UpdateOrder};
 
 /// The wish to replace a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,8 +17,7 @@ pub(super) struct Intent {
 impl Intent {
     /// `None`: the task stays.
     pub(super) fn of(target: &Target<'_>, task: &Task) -> Option<Self> {
-        let (rollout, is_outdated) =
-            (Rollout::of(target.service), target.is_outdated(task));
+        let (rollout, is_outdated) = (Rollout::of(target.service), target.is_outdated(task));
         let cause = match rollout {
             // The successor of an update leaves a drained node, too.
             Rollout::Running if is_outdated => ReplacementCause::Update,

@@ -147,7 +147,9 @@ fn take_steps(draft: &mut Draft<'_>, target: &Target<'_>, slots: &mut Slots<'_>,
             SlotStep::Wait => {}
             SlotStep::Poll => verdict::poll(draft),
             SlotStep::Create(new) => {
-                slot.successor.into_iter().for_each(|task| effects::withdraw(draft, slot, task, "no node has capacity for it"));
+                slot.successor
+                    .into_iter()
+                    .for_each(|task| effects::withdraw(draft, slot, task, "no node has capacity for it"));
                 effects::create(draft, target.service, slot, new, budget.is_canary_phase, ids);
             }
             SlotStep::Exchange(old, new) => {

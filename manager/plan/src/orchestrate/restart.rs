@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
+use skep_domain::verification::{self, Verification};
+use skep_domain::{defaults, rollout};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{RestartCondition, RestartHistory, RestartPolicy, Service, Task, TaskState};
-use skep_domain::verification::{Verification, self};
-use skep_domain::{defaults, rollout};
 
 /// Number of consecutive short runs without a back-off: a dependency may not have been ready yet.
 const SHORT_RUNS_WITHOUT_BACK_OFF: u32 = 2;

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::labels::{Overlap, Schedule};
-use skep_proto::time::UnixTime;
-use skep_proto::v1::{JobRun, JobRunState, JobRuns, Service, Task, TaskState, service_spec::Mode};
-use skep_state::State;
-use skep_domain::services::slots::{Slot, SlotState, Slots, is_live};
-use skep_domain::services::target::Target;
+use skep_domain::nodes::is_lost;
 use skep_domain::round::draft::Draft;
 use skep_domain::round::slot_key::SlotKey;
 use skep_domain::services::jobs::{MAX_RUNNING, is_paused};
-use skep_domain::nodes::is_lost;
+use skep_domain::services::slots::{Slot, SlotState, Slots, is_live};
+use skep_domain::services::target::Target;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{JobRun, JobRunState, JobRuns, Service, Task, TaskState, service_spec::Mode};
+use skep_state::State;
 
 use crate::orchestrate::cron;
 use crate::orchestrate::effects::Ids;

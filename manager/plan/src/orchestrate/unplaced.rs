@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use skep_domain::constraint::Class;
+use skep_domain::nodes::{has_left, is_lost, node_problem, node_state};
+use skep_domain::rollout::Rollout;
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::services::slots::{self, Slot};
+use skep_domain::services::target::Target;
 use skep_proto::v1::{Availability, NodeState, Service, Task, TaskProgress, service_spec::Mode};
 use skep_state::State;
-use skep_domain::services::target::Target;
-use skep_domain::round::slot_key::SlotKey;
-use skep_domain::services::slots::{Slot, self};
-use skep_domain::constraint::Class;
-use skep_domain::rollout::Rollout;
-use skep_domain::nodes::{has_left, is_lost, node_problem, node_state};
 
 use super::verdict::MAX_FORECASTS;
 use crate::orchestrate::restart;
@@ -62,7 +62,9 @@ pub fn unplaced_tasks(state: &State, service: &Service) -> Vec<TaskProgress> {
     let mut unplaced = Vec::new();
     for progress in blocked.into_iter().take(MAX_FORECASTS) {
         let (task, error) = match progress {
-            SlotProgress::Refused(task) | SlotProgress::Kept(task) if is_schedulable_soon(state, task) => return Vec::new(),
+            SlotProgress::Refused(task) | SlotProgress::Kept(task) if is_schedulable_soon(state, task) => {
+                return Vec::new();
+            }
             SlotProgress::Refused(task) => (task, task.status().error.clone()),
             SlotProgress::Kept(task) => (task, format!("not updated: {}", task.status().error)),
             SlotProgress::Lost(task) => {

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
+use skep_admission::access::revoked;
+use skep_admission::validate;
 use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE};
-use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, ReplacementCause, Service, Task};
+use skep_domain::nodes::is_lost;
+use skep_domain::rollout::{self, Rollout};
+use skep_domain::round::draft::Draft;
 use skep_domain::services::slots::{Slot, SlotState, Slots};
 use skep_domain::services::target::Target;
-use skep_domain::round::draft::Draft;
-use skep_domain::verification::{IMAGE_TIMEOUT, Verification, VerificationFailure, self};
-use skep_domain::rollout::{Rollout, self};
-use skep_admission::access::revoked;
 use skep_domain::tags::attempts;
-use skep_domain::nodes::is_lost;
-use skep_admission::validate;
+use skep_domain::verification::{self, IMAGE_TIMEOUT, Verification, VerificationFailure};
 use skep_domain::volumes;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{FailureAction, ReplacementCause, Service, Task};
 
 use super::budget::failure;
 use super::step::awaits_other_order;
@@ -55,7 +55,9 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
             }
             Some(next)
         }
-        Rollout::Done if !service.former_placements.is_empty() && !slots.values().any(|slot| is_outdated(target, slot)) => {
+        Rollout::Done
+            if !service.former_placements.is_empty() && !slots.values().any(|slot| is_outdated(target, slot)) =>
+        {
             Some(Service { former_placements: Vec::new(), ..service.clone() })
         }
         Rollout::Blocked if !is_unfinished() || slots.values().any(continues) => enter(Rollout::Running, ""),
@@ -64,14 +66,16 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
                 poll(draft);
                 return None;
             }
-            let (count, failed) = (blocked().count(), slots.values().filter_map(|slot| failure(target, slot, now)).count());
+            let (count, failed) =
+                (blocked().count(), slots.values().filter_map(|slot| failure(target, slot, now)).count());
             let tasks = format!("{count} new {}", if count == 1 { "task" } else { "tasks" });
             match count {
                 0 if failed == 0 => enter(Rollout::Done, ""),
                 0 => enter(Rollout::Done, &format!(", but {failed} of {} new tasks failed", slots.len())),
-                _ if is_unfinished() => {
-                    enter(Rollout::Blocked, &format!(": no suitable node for {tasks}; it resumes when one is available"))
-                }
+                _ if is_unfinished() => enter(
+                    Rollout::Blocked,
+                    &format!(": no suitable node for {tasks}; it resumes when one is available"),
+                ),
                 _ => enter(Rollout::Done, &format!(", but no node was suitable for {tasks} at that time")),
             }
         }
@@ -114,7 +118,8 @@ fn has_result(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> bo
     // Clients expect the old version to be gone. But one long request must not delay the result.
     let stopped = slot.stopping.iter().filter(|old| !is_lost(target.state, old)).map(|old| old.deregistered_at()).max();
     let until = stopped.map(|at| at + skep_domain::defaults::MONITOR).filter(|until| draft.now < *until);
-    let works = slot.current.map_or(slot.state == SlotState::Done, |task| task.is_ready() && verification::is_verified(task));
+    let works =
+        slot.current.map_or(slot.state == SlotState::Done, |task| task.is_ready() && verification::is_verified(task));
     works && slot.successor.is_none() && !is_outdated(target, slot) && until.inspect(|at| draft.wake_at(*at)).is_none()
 }
 
@@ -122,8 +127,9 @@ fn has_result(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> bo
 fn cause_of_failure(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Option<(String, bool)> {
     let (config, mut count, mut cause) = (rollout::config(target.service), 0_u32, None);
     for (slot, (newest, _)) in slots.values().filter_map(|slot| Some((slot, failure(target, slot, now)?))) {
-        let has_failed =
-            |task: &&Task| task.spec_version == newest.spec_version && matches!(verification::of(task, now), Verification::Failed(..));
+        let has_failed = |task: &&Task| {
+            task.spec_version == newest.spec_version && matches!(verification::of(task, now), Verification::Failed(..))
+        };
         let task = slot.tasks.iter().copied().rfind(has_failed).unwrap_or(newest);
         let error = task.error().trim_start_matches("task: ");
         count += 1;
@@ -136,7 +142,9 @@ fn cause_of_failure(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Op
                 let why = if task.image_pull_failed { error } else { &late };
                 return Some((format!("{DUE_TO_MISSING_IMAGE} {node}: {why}"), true));
             }
-            Verification::Failed(VerificationFailure::FailedCheck, _) => format!("{DUE_TO_FAILED_TASK} {}: {error}", task.id),
+            Verification::Failed(VerificationFailure::FailedCheck, _) => {
+                format!("{DUE_TO_FAILED_TASK} {}: {error}", task.id)
+            }
             _ => format!("{DUE_TO_FAILED_TASK} {}", task.id),
         });
     }

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::Hinted;
+use skep_domain::defaults;
+use skep_domain::nodes::is_lost;
+use skep_domain::rollout::{self, Rollout};
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::services::slots::is_live;
+use skep_domain::verification::{self, CRASH_LOOP, Verification};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     Protocol, ReplacementCause, Service, ServiceProgress, ServiceSpec, Task, TaskProgress, TaskState,
 };
 use skep_state::State;
-use skep_domain::services::slots::is_live;
-use skep_domain::round::slot_key::SlotKey;
-use skep_domain::rollout::{Rollout, self};
-use skep_domain::verification::{CRASH_LOOP, Verification, self};
-use skep_domain::nodes::is_lost;
-use skep_domain::defaults;
 
 use super::surplus;
 use crate::orchestrate::settle::STOP_TIMEOUT;
@@ -36,7 +36,8 @@ pub fn of(state: &State, service: &Service, now: UnixTime) -> ServiceProgress {
             Some((task, until)) if !is_recent && until <= now => {
                 let (name, error) = (service.name(), task.error().trim_start_matches("task: "));
                 let hint = format!("it may just be slow to start; see \"skep service logs {name}\"");
-                let why = Hinted::new(format!("task {name}.{} is running but unhealthy: {error}", task.slot.max(1)), hint);
+                let why =
+                    Hinted::new(format!("task {name}.{} is running but unhealthy: {error}", task.slot.max(1)), hint);
                 return stopped(progress, why.to_string());
             }
             None if !is_recent => {}
@@ -77,8 +78,8 @@ fn stopped(progress: ServiceProgress, why: String) -> ServiceProgress {
 }
 
 fn silence(state: &State, service: &Service, now: UnixTime) -> Option<String> {
-    let task =
-        live(state, service).find(|task| verification::silence_deadline(state, service, task).is_some_and(|at| at <= now))?;
+    let task = live(state, service)
+        .find(|task| verification::silence_deadline(state, service, task).is_some_and(|at| at <= now))?;
     Some(format!("node {} is unresponsive: the status of task {} is unknown", state.node_of(task)?.name(), task.name))
 }
 
@@ -112,8 +113,7 @@ fn lack_of_room(state: &State, service: &Service, now: UnixTime) -> Option<Strin
     let is_settled = tasks().all(|task| task.is_blocked() || task.counts_as_running());
     let since = tasks().map(last_event).fold(changed_at(service), UnixTime::max);
     (is_settled && now.since(since) > PLACEMENT_TIMEOUT).then(|| {
-        let hint =
-            format!("the task starts as soon as a node is suitable; \"skep service ps {name}\" shows it");
+        let hint = format!("the task starts as soon as a node is suitable; \"skep service ps {name}\" shows it");
         Hinted::new(format!("service {name} is pending: {}", blocked.status().error), hint).to_string()
     })
 }
@@ -143,16 +143,14 @@ pub fn live<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = 
 }
 
 /// For each task that does not work yet, the failures before it. `since`: the time of the change, if there is one.
-pub fn failures<'a>(
-    state: &'a State,
-    service: &'a Service,
-    since: Option<UnixTime>,
-) -> impl Iterator<Item = u64> {
+pub fn failures<'a>(state: &'a State, service: &'a Service, since: Option<UnixTime>) -> impl Iterator<Item = u64> {
     live(state, service).filter_map(move |task| match since {
         // A slot restarts with its former specification until the rollout reaches it.
         Some(at) if task.spec_version != service.spec_version || task.meta().created_at() < at => None,
         Some(at) => (!task.counts_as_running()).then(|| failures_in_slot(state, task, at)),
-        None => (!task.counts_as_running() || !verification::is_verified(task)).then(|| verification::failures_before(task)),
+        None => {
+            (!task.counts_as_running() || !verification::is_verified(task)).then(|| verification::failures_before(task))
+        }
     })
 }
 

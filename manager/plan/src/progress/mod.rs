@@ -6,22 +6,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_domain::facts::is_stuck;
+use skep_domain::nodes::{is_silent, node_state};
+use skep_domain::rollout::{self, Rollout};
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::services::jobs;
+use skep_domain::services::target::Target;
+use skep_domain::verification::{self, shown_state};
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     JobRun, JobRunState, NodeState, Service, ServiceProgress, Task, TaskProgress, TaskState, service_spec,
 };
 use skep_state::State;
-use skep_domain::services::target::Target;
-use skep_domain::round::slot_key::SlotKey;
-use skep_domain::nodes::{is_silent, node_state};
-use skep_domain::rollout::{Rollout, self};
-use skep_domain::facts::is_stuck;
-use skep_domain::verification::{self, shown_state};
-use skep_domain::services::jobs;
 
-use crate::orchestrate::unplaced::unplaced_tasks;
 use crate::orchestrate::restart;
+use crate::orchestrate::unplaced::unplaced_tasks;
 
 /// Maximum number of tasks in a summary: as many as fit on a terminal.
 const MAX_TASKS: usize = 20;
@@ -112,8 +112,9 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
     if service.is_global() && !service.is_job() && !progress.converged {
         progress.wanted += outdated_nodes(&tasks, &outdated, is_up);
     }
-    let reports =
-        |task: &Task| state.node_of(task).is_some_and(|node| node_state(&node) == NodeState::Ready && !is_silent(&node));
+    let reports = |task: &Task| {
+        state.node_of(task).is_some_and(|node| node_state(&node) == NodeState::Ready && !is_silent(&node))
+    };
     progress.converged = progress.converged && !service.rebalancing && !surplus(state, service).any(reports);
     if !progress.converged && progress.wanted <= MAX_TASKS as u64 {
         add_prepared(&mut progress.tasks, service, &tasks);
@@ -124,8 +125,9 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
         progress.converged &= progress.unplaced.is_empty();
     }
     let is_settled = progress.converged || !progress.unplaced.is_empty();
-    let is_unverified =
-        |task: &&&Task| verification::serves(task) && !verification::is_verified(task) && task.node_id().is_some_and(is_up);
+    let is_unverified = |task: &&&Task| {
+        verification::serves(task) && !verification::is_verified(task) && task.node_id().is_some_and(is_up)
+    };
     for task in tasks.iter().filter(|task| is_settled && is_unverified(task)) {
         progress.monitoring = true;
         if state.node_of(task).is_some_and(|node| is_silent(&node)) {
@@ -166,8 +168,11 @@ fn add_prepared(shown: &mut Vec<TaskProgress>, service: &Service, tasks: &[&Task
 
 /// The number of nodes on which the update of a global service has not started a task yet.
 fn outdated_nodes(tasks: &[&Task], outdated: &[&Arc<Task>], is_up: impl Fn(&NodeId) -> bool) -> u64 {
-    let updated: BTreeSet<&NodeId> =
-        tasks.iter().filter(|task| task.in_service() && !task.is_prepared()).filter_map(|task| task.node_id()).collect();
+    let updated: BTreeSet<&NodeId> = tasks
+        .iter()
+        .filter(|task| task.in_service() && !task.is_prepared())
+        .filter_map(|task| task.node_id())
+        .collect();
     let nodes = outdated.iter().filter(|task| task.occupies_node()).filter_map(|task| task.node_id());
     nodes.filter(|node| is_up(node) && !updated.contains(node)).collect::<BTreeSet<_>>().len() as u64
 }

@@ -5,15 +5,15 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_domain::nodes::{is_lost, node_state};
+use skep_domain::round::dirty::Straggler;
+use skep_domain::round::draft::{Draft, Reason};
+use skep_domain::round::inputs::Inputs;
+use skep_domain::routing::runs_router;
+use skep_domain::volumes::follows_data;
 use skep_proto::id::{NetworkId, NodeFactsId, OwnedNetworkId, OwnedNodeId};
 use skep_proto::v1::{Node, NodeState, Service, Task, TaskChange, TaskState};
 use skep_state::{NodeBaseline, State};
-use skep_domain::round::dirty::Straggler;
-use skep_domain::round::inputs::Inputs;
-use skep_domain::round::draft::{Draft, Reason};
-use skep_domain::routing::runs_router;
-use skep_domain::nodes::{is_lost, node_state};
-use skep_domain::volumes::follows_data;
 
 /// How long to wait for acknowledgements of the balancers.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -125,5 +125,11 @@ fn busy_tasks(state: &State, balancers: &mut Balancers) -> BTreeSet<String> {
     let is_router = |id: &&OwnedNodeId| {
         state.node(id).is_some_and(|node| node_state(&node) == NodeState::Ready && runs_router(state, &node))
     };
-    balancers.busy_routers.iter().filter(is_router).filter_map(facts).flat_map(|facts| facts.busy_task_ids.clone()).collect()
+    balancers
+        .busy_routers
+        .iter()
+        .filter(is_router)
+        .filter_map(facts)
+        .flat_map(|facts| facts.busy_task_ids.clone())
+        .collect()
 }

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_domain::defaults;
+use skep_domain::nodes::is_lost;
+use skep_domain::round::dirty::{Dirty, DirtyServices};
+use skep_domain::round::draft::Draft;
+use skep_domain::round::slot_key::{OwnedSlotKey, SlotKey, SlotSet};
 use skep_proto::id::{OwnedServiceId, ServiceId};
 use skep_proto::v1::{Service, Task, TaskState, service_spec};
 use skep_state::State;
-use skep_domain::round::slot_key::{OwnedSlotKey, SlotKey, SlotSet};
-use skep_domain::round::draft::Draft;
-use skep_domain::round::dirty::{Dirty, DirtyServices};
-use skep_domain::nodes::is_lost;
-use skep_domain::defaults;
 
 /// What this step keeps from round to round.
 #[derive(Debug, Default)]
@@ -34,7 +34,9 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyHistory) {
     let history = defaults::task_history(&view);
     let has_ended_tasks = |id: &ServiceId| view.task_totals(id).ended > 0;
     let has_work = |id: &ServiceId| {
-        has_ended_tasks(id) || dirty.occupancy.contains_key(id) || view.service(id).is_some_and(|service| service.removing)
+        has_ended_tasks(id)
+            || dirty.occupancy.contains_key(id)
+            || view.service(id).is_some_and(|service| service.removing)
     };
     for (id, part) in dirty.services.take(&view, has_work) {
         let (last, before) = (dirty.occupancy.remove(&id), draft.activity());
@@ -63,7 +65,10 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyHistory) {
 /// Removes a service when none of its tasks can run any more. A task on a node that is down remains with its addresses
 /// until the node reports its end or is removed.
 fn complete_removal(draft: &mut Draft<'_>, view: &State, service: &Service, part: &Dirty) {
-    part.tasks(view, service).iter().filter(|task| task.observed().is_terminal()).for_each(|task| draft.remove(task.id()));
+    part.tasks(view, service)
+        .iter()
+        .filter(|task| task.observed().is_terminal())
+        .for_each(|task| draft.remove(task.id()));
     let is_given_up = |task: &Task| task.desired_state() > TaskState::Running && is_lost(view, task);
     if view.tasks_of_service(service.id()).all(|task| task.observed().is_terminal() || is_given_up(task)) {
         draft.remove(service.id());

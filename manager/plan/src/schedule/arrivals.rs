@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use skep_domain::volumes::Mounters;
+use skep_domain::volumes::group::VolumeGroup;
+use skep_domain::volumes::moves::active;
 use skep_proto::id::NodeId;
 use skep_proto::v1::{MovePhase, Task};
 use skep_state::State;
-use skep_domain::volumes::group::VolumeGroup;
-use skep_domain::volumes::moves::active;
-use skep_domain::volumes::Mounters;
 
 /// The newest task of each slot whose volumes are being copied, with the node on which the slot will need room.
 pub(crate) fn arrivals(state: &State) -> Vec<(Arc<Task>, &NodeId)> {

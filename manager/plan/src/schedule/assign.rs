@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use skep_domain::round::draft::Draft;
+use skep_domain::volumes::written;
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::{Service, Task, TaskSpec, TaskState, Wait};
 use skep_state::State;
-use skep_domain::round::draft::Draft;
-use skep_domain::volumes::written;
 
 use super::candidates::Candidates;
 use super::explain;
@@ -87,7 +87,8 @@ fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a
 /// such a task.
 fn former_writer<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
     let own = view.spec_of(task).filter(|spec| written(spec.container()).next().is_some())?;
-    let shares = |spec: &TaskSpec| written(spec.container()).any(|volume| written(own.container()).any(|own| own == volume));
+    let shares =
+        |spec: &TaskSpec| written(spec.container()).any(|volume| written(own.container()).any(|own| own == volume));
     let keeps_data = |service: Arc<Service>, other: &Task| {
         let is_surplus =
             service.id == task.service_id && service.spec().replicas() == Some(1) && other.slot != task.slot;
@@ -110,9 +111,10 @@ fn earlier_in_slot<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option
     };
     match task.slot {
         0 => view.tasks_of_node(node_id).find(in_same_slot),
-        slot => {
-            view.tasks_of_slot(task.service_id(), slot).filter(|other| other.node_id() == Some(node_id)).find(in_same_slot)
-        }
+        slot => view
+            .tasks_of_slot(task.service_id(), slot)
+            .filter(|other| other.node_id() == Some(node_id))
+            .find(in_same_slot),
     }
 }
 

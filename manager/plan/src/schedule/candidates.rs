@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use skep_proto::id::{NetworkId, OwnedServiceId};
 use skep_domain::constraint::Class;
+use skep_proto::id::{NetworkId, OwnedServiceId};
 
 use super::explain::Refusals;
 use super::group::{Group, Needs};

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::Hinted;
+use skep_domain::constraint::{Mismatch, spread_value};
+use skep_domain::round::draft::Draft;
+use skep_domain::volumes::{self, AffinityInput, FirstPlacement, Mounters, VolumeAffinity};
 use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Task, TaskState, Wait};
 use skep_state::State;
-use skep_domain::round::draft::Draft;
-use skep_domain::volumes::{AffinityInput, FirstPlacement, Mounters, VolumeAffinity, self};
-use skep_domain::constraint::{Mismatch, spread_value};
 
 use super::group::Group;
 use super::{Candidates, explain};

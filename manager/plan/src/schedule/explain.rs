@@ -4,14 +4,14 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_domain::constraint::Mismatch;
+use skep_domain::defaults::TASKS_PER_NODE;
+use skep_domain::facts::Taint;
+use skep_domain::nodes::node_state;
+use skep_domain::round::draft::Draft;
 use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId};
 use skep_proto::v1::{Availability, NodeState, Task, Wait};
 use skep_state::State;
-use skep_domain::round::draft::Draft;
-use skep_domain::facts::Taint;
-use skep_domain::constraint::Mismatch;
-use skep_domain::nodes::node_state;
-use skep_domain::defaults::TASKS_PER_NODE;
 
 use super::column::{Column, exchange};
 use super::group::Group;
@@ -128,7 +128,8 @@ impl Refusals {
             new.into_iter().for_each(|new| *self.counts.entry(new).or_default() += 1);
             let old = self.nodes.replace(at, new);
             old.into_iter().for_each(|old| *self.counts.entry(old).or_default() -= 1);
-            let [was_suitable, is_suitable] = [old, new].map(|obstacles| (obstacles == Some(Obstacles::default())).then_some(at));
+            let [was_suitable, is_suitable] =
+                [old, new].map(|obstacles| (obstacles == Some(Obstacles::default())).then_some(at));
             exchange(&mut self.suitable, was_suitable, is_suitable);
             self.revision += u64::from(old != new);
         }

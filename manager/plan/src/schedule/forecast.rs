@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
+use skep_domain::allocate::Pools;
+use skep_domain::volumes::{Mounters, VolumeAffinity};
 use skep_proto::id::NodeId;
 use skep_proto::v1::{Node, Service, Task, Wait};
 use skep_state::State;
-use skep_domain::allocate::Pools;
-use skep_domain::volumes::{Mounters, VolumeAffinity};
 
 use super::group::{group_of, next_task};
 use super::table::{NodeTable, fits_without};
@@ -20,7 +20,9 @@ use super::{data, explain};
 pub(crate) fn is_schedulable_soon(view: &State, task: &Task) -> bool {
     if task.wait() == Wait::Address {
         let is_ending = |other: &Arc<Task>| other.occupies_node() && !other.in_service();
-        return view.tasks_of_service(task.service_id()).any(|other| is_ending(other) && view.absent_node_of(other).is_none());
+        return view
+            .tasks_of_service(task.service_id())
+            .any(|other| is_ending(other) && view.absent_node_of(other).is_none());
     }
     let Some(group) = group_of(view, task).filter(|_| task.is_blocked()) else { return false };
     let (full, yielding) = (group.full_networks(view, &mut Pools::default()), view.yielding_predecessor(task));

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
+use skep_domain::allocate::{Pools, host_ports};
+use skep_domain::constraint::Class;
 use skep_proto::PublishedPort;
 use skep_proto::id::{NetworkId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, ServiceId};
 use skep_proto::v1::{Meta, Placement, PortConfig, Resources, Service, Task, TaskSpec, Wait};
 use skep_state::State;
-use skep_domain::allocate::{Pools, host_ports};
-use skep_domain::constraint::Class;
 
 use crate::slot_spec::kept_task;
 
@@ -190,7 +190,8 @@ pub(super) fn next_task(view: &State, service: &Service, slot: u64) -> Task {
         replaces: kept.map(|_| Box::default()),
         spec_version: kept.map_or(service.spec_version, |task| task.spec_version),
         slot,
-        host_ports: kept.map_or_else(|| host_ports::in_spec(service).cloned().collect(), |kept| kept.host_ports.clone()),
+        host_ports: kept
+            .map_or_else(|| host_ports::in_spec(service).cloned().collect(), |kept| kept.host_ports.clone()),
         ..Task::default()
     }
 }

@@ -5,6 +5,7 @@
 //! fail repeatedly, then those with the fewest tasks of the service, then those with the fewest tasks, then the
 //! smallest id.
 
+mod arrivals;
 mod assign;
 mod candidates;
 mod column;
@@ -19,15 +20,14 @@ mod spread;
 mod table;
 mod vacancies;
 mod waiting;
-mod arrivals;
 
+use skep_domain::allocate::Pools;
+use skep_domain::round::dirty::since;
+use skep_domain::round::draft::Draft;
+use skep_domain::volumes::Mounters;
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_state::{Baseline, State};
-use skep_domain::round::draft::Draft;
-use skep_domain::round::dirty::since;
-use skep_domain::allocate::Pools;
-use skep_domain::volumes::Mounters;
 
 use candidates::Candidates;
 pub(crate) use forecast::{is_schedulable_soon, why_no_node};

@@ -12,12 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use skep_domain::round::dirty::{changed_nodes, versions};
+use skep_domain::volumes::{AffinityInput, changed_inputs};
 use skep_proto::id::{OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::Task;
 use skep_state::{Difference, State};
-use skep_domain::round::dirty::{changed_nodes, versions};
-use skep_domain::volumes::{AffinityInput, changed_inputs};
 
 use super::explain::MAX_TASKS_WITH_COUNTS;
 use super::group::{Needs, Precedence};
@@ -159,7 +159,12 @@ impl ParkedTasks {
             }
         }
         versions(&difference.services).for_each(|service| self.wake_service(service.id()));
-        if self.by_trigger.keys().next_back().is_some_and(|last| matches!(last, Trigger::Node(_) | Trigger::Affinity(_))) {
+        if self
+            .by_trigger
+            .keys()
+            .next_back()
+            .is_some_and(|last| matches!(last, Trigger::Node(_) | Trigger::Affinity(_)))
+        {
             changed_nodes(difference).into_iter().for_each(|id| self.wake(view, &Trigger::Node(id.to_owned())));
             for (first, last) in changed_inputs(view, difference).into_iter().map(RangeInclusive::into_inner) {
                 self.wake_range(view, Trigger::Affinity(first)..=Trigger::Affinity(last));

@@ -7,10 +7,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_domain::constraint::spread_value;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Relocation, Task};
 use skep_state::State;
-use skep_domain::constraint::spread_value;
 
 use super::group::{Group, group_of};
 use super::table::NodeTable;

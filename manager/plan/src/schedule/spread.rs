@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::id::NetworkId;
 use skep_domain::constraint::spread_value;
+use skep_proto::id::NetworkId;
 
 use super::column::{Column, exchange};
 use super::group::{Group, Needs};
@@ -125,7 +125,9 @@ impl Branch {
             return self.nodes.extend(new.filter(|new| new.may_suit).map(|new| new.rank));
         };
         let branch = self.branches.entry(Arc::clone(value)).or_default();
-        let key = |branch: &Self| (!branch.open.is_empty() || !branch.nodes.is_empty()).then(|| (branch.tasks, Arc::clone(value)));
+        let key = |branch: &Self| {
+            (!branch.open.is_empty() || !branch.nodes.is_empty()).then(|| (branch.tasks, Arc::clone(value)))
+        };
         let before = key(branch);
         branch.replace(rest, old, new);
         let after = key(branch);

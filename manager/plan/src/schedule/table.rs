@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use imbl::OrdMap;
 use skep_common::labels::Permission;
+use skep_domain::defaults::TASKS_PER_NODE;
+use skep_domain::facts::{Taint, taint};
+use skep_domain::nodes::{machine_answers, node_state};
+use skep_domain::services::slots::is_live;
 use skep_proto::PublishedPort;
 use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, Node, NodeState, PortConfig, Resources, Task};
 use skep_state::{NodeBaseline, NodeCounts, State, changed_keys};
-use skep_domain::services::slots::is_live;
-use skep_domain::facts::{Taint, taint};
-use skep_domain::defaults::TASKS_PER_NODE;
-use skep_domain::nodes::{machine_answers, node_state};
 
 use super::group::{Group, reservation};
 

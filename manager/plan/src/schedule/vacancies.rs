@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_domain::allocate::{networks_of, shortage};
+use skep_domain::volumes::{Mounters, VolumeAffinity};
 use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::{NetworkAttachmentConfig, Node, PortConfig, Resources, Service, Task};
 use skep_state::State;
-use skep_domain::volumes::{Mounters, VolumeAffinity};
-use skep_domain::allocate::{networks_of, shortage};
 
+use super::arrivals::arrivals;
 use super::group::{Group, group_of, next_task, next_task_after_move};
 use super::table::{Booking, Bookings, NodeTable, fits_without};
 use super::{data, explain};
-use super::arrivals::arrivals;
 
 /// The room that nodes have left, after the tasks that were given a node so far.
 pub(crate) struct Vacancies<'v> {
@@ -119,7 +119,8 @@ pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Boo
 pub(super) fn bookings_of_restarts(view: &State, except: &[(&Service, u64)]) -> Bookings {
     let (mounters, mut bookings) = (Mounters::new(view), Bookings::new());
     // After its delay, a task is assigned or blocked.
-    for task in view.pending_tasks().filter(|task| task.not_before_ns != 0 && !task.is_blocked() && !task.is_prepared()) {
+    for task in view.pending_tasks().filter(|task| task.not_before_ns != 0 && !task.is_blocked() && !task.is_prepared())
+    {
         if !is_in_slots(task, except)
             && let Some(group) = group_of(view, task)
             && let Some(booking) = Booking::of(&group)

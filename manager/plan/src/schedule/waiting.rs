@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_domain::allocate::Pools;
+use skep_domain::round::draft::Draft;
+use skep_domain::volumes::{Mounters, VolumeAffinity};
 use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1::Task;
 use skep_state::State;
-use skep_domain::round::draft::Draft;
-use skep_domain::allocate::Pools;
-use skep_domain::volumes::{Mounters, VolumeAffinity};
 
 use super::candidates::MAX_INDEXES;
 use super::group::{Group, Precedence, group_of, groups};
@@ -65,8 +65,10 @@ impl Triage<'_, '_> {
         } else {
             return;
         }
-        let bookings =
-            nodes_to_book(self.view, task, affinity).into_iter().filter_map(|id| Some((id, booking.clone()?))).collect();
+        let bookings = nodes_to_book(self.view, task, affinity)
+            .into_iter()
+            .filter_map(|id| Some((id, booking.clone()?)))
+            .collect();
         self.parked.park(self.view, task, Parking { triggers, bookings });
     }
 

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::labels::Failover;
+use skep_domain::facts::{Taint, taint};
+use skep_domain::nodes::is_unreachable;
+use skep_domain::rollout::Rollout;
+use skep_domain::volumes::eligibility::{Ineligible, require_eligible};
+use skep_domain::volumes::group::VolumeGroup;
+use skep_domain::volumes::move_error::MoveError;
+use skep_domain::volumes::pair::{Pair, failover_of, is_reachable, unsupported_reason};
+use skep_domain::volumes::{self, Consumer, Mounters};
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, MovePhase, Node, Standby, Volume, VolumeFacts, VolumeMove, VolumeState};
 use skep_state::State;
-use skep_domain::volumes::eligibility::{Ineligible, require_eligible};
-use skep_domain::volumes::pair::{Pair, answers, failover_of, unsupported_reason};
-use skep_domain::volumes::group::VolumeGroup;
-use skep_domain::volumes::move_error::MoveError;
-use skep_domain::facts::{Taint, taint};
-use skep_domain::volumes::{Consumer, Mounters, self};
-use skep_domain::rollout::Rollout;
-use skep_domain::nodes::is_unreachable;
 
 use crate::moves;
 use crate::schedule::Vacancies;
@@ -81,7 +81,9 @@ pub fn groups<'a>(
     mounters: &'a Mounters<'a>,
 ) -> Vec<(&'a Volume, Result<StandbyGroup<'a>, MoveError>)> {
     let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
-    for first in state.volumes_with_standby().map(Arc::as_ref).filter(|volume| volume.has_data && !volume.services.is_empty()) {
+    for first in
+        state.volumes_with_standby().map(Arc::as_ref).filter(|volume| volume.has_data && !volume.services.is_empty())
+    {
         if !seen.contains(&first.id) {
             let group = VolumeGroup::of(state, mounters, first.clone());
             seen.extend(group.iter().flat_map(|group| group.volumes.keys().cloned()));
@@ -97,7 +99,7 @@ impl<'a> StandbyGroup<'a> {
     }
 
     pub(super) fn next(&self, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> StandbyStep {
-        let step = match self.state.node(self.first.node_id()).filter(|primary| answers(primary)) {
+        let step = match self.state.node(self.first.node_id()).filter(|primary| is_reachable(primary)) {
             _ if self.volumes().any(|volume| volume.moving.is_some()) => None,
             None => self.fail_over(now, new_id),
             // The copy may be the last data.
@@ -127,7 +129,7 @@ impl<'a> StandbyGroup<'a> {
         let pair = self.pair().ok_or(Unprotected::NoNode)?;
         let name = pair.standby_name();
         match pair.content_at() {
-            _ if !pair.node().is_some_and(|node| answers(&node)) => Err(Unprotected::Away(name)),
+            _ if !pair.node().is_some_and(|node| is_reachable(&node)) => Err(Unprotected::Away(name)),
             _ if !pair.report.error.is_empty() => Err(Unprotected::Failing(name, pair.report.error.clone())),
             None => Err(Unprotected::Incomplete(name)),
             Some(at) if !pair.is_recent(now) => Err(Unprotected::Behind(name, at)),
@@ -204,7 +206,7 @@ impl<'a> StandbyGroup<'a> {
         if let Some(pair) = &pair
             && let Some(node) = pair.node().filter(|node| self.suits(node))
         {
-            let due = match (answers(&node), pair.report.error.is_empty()) {
+            let due = match (is_reachable(&node), pair.report.error.is_empty()) {
                 (true, true) => return None,
                 (true, false) => (UnixTime::from_ns(pair.standby.chosen_ns) + COPY_BACKOFF)
                     .max(pair.content_at().unwrap_or_default() + MAX_ABSENCE),
@@ -216,7 +218,7 @@ impl<'a> StandbyGroup<'a> {
         }
         let bytes = self.copies().filter_map(|copy| copy.size_bytes).fold(0, u64::saturating_add);
         let is_candidate = |node: &Node| {
-            answers(node)
+            is_reachable(node)
                 && pair.as_ref().is_none_or(|pair| pair.standby.node_id != node.id)
                 && self.suits(node)
                 && unsupported_reason(state, node).is_none()
@@ -240,7 +242,7 @@ impl<'a> StandbyGroup<'a> {
     /// For volumes whose primary does not answer.
     fn fail_over(&self, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
         let pair = self.pair().filter(|pair| pair.is_fenced() && pair.is_recent(now))?;
-        let node = pair.node().filter(|node| answers(node) && self.suits(node))?;
+        let node = pair.node().filter(|node| is_reachable(node) && self.suits(node))?;
         let lost_at = match pair.primary().is_none_or(|primary| is_unreachable(&primary)) {
             true => now,
             false => pair.silent_since()? + MAX_ABSENCE,

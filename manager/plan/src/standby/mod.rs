@@ -21,12 +21,12 @@
 mod group;
 mod orders;
 
-use skep_proto::id::OwnedTaskId;
-use skep_proto::v1::{Standby, Volume};
-use skep_domain::volumes::pair::{Pair, answers};
-use skep_domain::volumes::moves::with_record;
 use skep_domain::round::draft::Draft;
 use skep_domain::volumes::Mounters;
+use skep_domain::volumes::moves::with_record;
+use skep_domain::volumes::pair::{Pair, is_reachable};
+use skep_proto::id::OwnedTaskId;
+use skep_proto::v1::{Standby, Volume};
 
 use group::StandbyStep;
 pub use group::{Unprotected, groups};
@@ -47,7 +47,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, ids: &mut dyn FnMut() -> OwnedTaskId) {
     for (first, group) in groups(&view, &mounters) {
         let Ok(group) = group else {
             // Its services can't follow a failover, so a lease could only stop them.
-            if view.node(first.node_id()).is_some_and(|primary| answers(&primary)) && first.moving.is_none() {
+            if view.node(first.node_id()).is_some_and(|primary| is_reachable(&primary)) && first.moving.is_none() {
                 let ended = first.standby.as_ref().map(|standby| standby.ended_at(draft.now.as_ns()));
                 store(draft, [first].into_iter(), ended.as_ref());
             }
@@ -56,7 +56,9 @@ pub(crate) fn run(draft: &mut Draft<'_>, ids: &mut dyn FnMut() -> OwnedTaskId) {
         match group.next(draft.now, &mut || ids().to_string()) {
             StandbyStep::Wait(until) => until.into_iter().for_each(|until| draft.wake_at(until)),
             StandbyStep::Store(standby) => store(draft, group.volumes(), standby.as_ref()),
-            StandbyStep::Move(record) => group.volumes().for_each(|volume| _ = draft.put_record(with_record(volume, &record))),
+            StandbyStep::Move(record) => {
+                group.volumes().for_each(|volume| _ = draft.put_record(with_record(volume, &record)))
+            }
         }
     }
 }

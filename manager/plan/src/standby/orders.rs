@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_domain::volumes;
+use skep_domain::volumes::pair::Pair;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{ContainerSpec, MovePhase, Node, StandbyOrder, StandbyOrders};
 use skep_state::{Difference, State};
-use skep_domain::volumes::pair::Pair;
-use skep_domain::volumes;
 
 use crate::moves;
 
@@ -16,7 +16,8 @@ pub(crate) fn orders(state: &State, node_id: &NodeId) -> Option<StandbyOrders> {
     let mut orders = StandbyOrders::default();
     for pair in Pair::all(state) {
         if pair.standby.node_id == node_id.as_str() {
-            let primary = pair.primary().filter(|_| pair.moving().is_none_or(|record| record.phase() != MovePhase::Switched));
+            let primary =
+                pair.primary().filter(|_| pair.moving().is_none_or(|record| record.phase() != MovePhase::Switched));
             orders.incoming.push(StandbyOrder { images: images(state, &pair), ..order(&pair, primary) });
         } else if pair.primary_id() == node_id.as_str() {
             orders.outgoing.push(order(&pair, pair.node()));

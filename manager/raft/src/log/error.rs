@@ -19,8 +19,8 @@ pub(crate) enum DiskError {
     #[error("the raft log in {dir} can't be used: {source}")]
     Io { dir: PathBuf, source: io::Error },
     #[error(
-        "the raft log in {dir} has disk version 1, which this version of Skep can't read; it was not changed: start this \
-         manager once with Skep of commit {OLDEST_COMMIT}, which converts it"
+        "the raft log in {dir} has disk version 1, which this version of Skep can't read; it was not changed: run the \
+         swarm with Skep of commit {OLDEST_COMMIT}, back it up, and restore that backup with this version"
     )]
     Older { dir: PathBuf },
 }

@@ -19,11 +19,11 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use super::anchor::LogPosition;
 use super::room::Room;
 use super::storage::{Loaded, Storage};
+use crate::codec;
 use crate::log::state::{SharedLog, SharedLogState};
 use crate::log::writer::{BatchWriter, Job};
 use crate::offload::offload;
 use crate::types::{Entry, LogId, TypeConfig, Vote, entry_bytes};
-use crate::codec;
 
 /// Size limit in bytes for entries that are not durable yet. When it is reached, appends wait for the disk.
 const MAX_UNSYNCED_BYTES: u32 = 64 << 20;

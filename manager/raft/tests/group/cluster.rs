@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use skep_raft::{Committed, Config, Error, Raft};
 use skep_net_testkit::until;
 use skep_proto::v1::raft_client::RaftClient;
 use skep_proto::v1::{RaftAppendRequest, RaftLogId, RaftReadIndexRequest, RaftVote, RaftVoteRequest};
+use skep_raft::{Committed, Config, Error, Raft};
 use tonic::Code;
 
 use crate::support::{self, Cluster, SECOND, put};

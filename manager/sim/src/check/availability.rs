@@ -10,9 +10,9 @@ use skep_proto::v1::{FailureAction, Service, Task, TaskState, UpdateOrder};
 use super::view::{has_host_port, is_withdrawn, update_configs};
 use super::{ClusterView, Violation, Violations};
 use crate::managers::Commit;
+use crate::script::Behaviour;
 use crate::script::{ScriptStep, UserRequest};
 use crate::world::{End, SlotId, TaskProcess, reserved_memory};
-use crate::script::Behaviour;
 
 /// For so long after a fault, the managers may act on what was true before it.
 const REACTION_TIME: Duration = Duration::from_secs(5);

@@ -10,9 +10,9 @@ use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskStat
 use super::view::{has_healthy_program, has_host_port, volume_of};
 use super::{ClusterView, Violation, Violations};
 use crate::managers::{Commit, Proposer};
+use crate::script::MEMORY_BYTES;
 use crate::script::{MachineEvent, NETWORK, ScriptStep, UserRequest};
 use crate::world::{End, TaskProcess, reserved_memory};
-use crate::script::MEMORY_BYTES;
 
 /// The small network has 13 addresses. A task may need three: for itself, its node and its service.
 const MAX_USED_ADDRESSES: u32 = 10;

@@ -7,8 +7,8 @@ use skep_proto::v1::{FailureAction, TrafficState};
 
 use super::view::update_configs;
 use super::{ClusterView, Violation, Violations};
-use crate::world::TaskProcess;
 use crate::script::Behaviour;
+use crate::world::TaskProcess;
 
 /// For so long a working process has to run before and after the start of a bad one.
 const OVERLAP: Duration = Duration::from_secs(4);

@@ -10,9 +10,9 @@ use skep_proto::v1::{MovePhase, ServiceSpec, VolumeMove};
 
 use super::view::volume_of;
 use super::{ClusterView, Violation, Violations};
+use crate::script::MEMORY_BYTES;
 use crate::script::{Definition, MachineEvent, ScriptStep, UserRequest};
 use crate::world::{End, TaskProcess, reserved_memory};
-use crate::script::MEMORY_BYTES;
 
 #[derive(Default)]
 pub(super) struct Safety {

@@ -9,9 +9,9 @@ use skep_proto::v1::{Availability, MountType, PublishMode, Service, Task, TaskSp
 use skep_state::State;
 
 use crate::managers::Managers;
+use crate::script::Behaviour;
 use crate::script::NODE_LABEL;
 use crate::world::{TaskProcess, World};
-use crate::script::Behaviour;
 
 #[derive(Clone, Copy)]
 pub(crate) struct ClusterView<'a> {

@@ -22,8 +22,8 @@ use leader::Leader;
 pub use log::Log;
 pub(crate) use log::{Commit, Proposer};
 
-use crate::script::{NETWORK, NODE_LABEL};
 use crate::script::MEMORY_BYTES;
+use crate::script::{NETWORK, NODE_LABEL};
 
 /// The id of the ingress network.
 pub(crate) const INGRESS: &str = "ingress";

@@ -13,16 +13,16 @@
 //!
 //! A step that names something absent is refused or has no effect, so a script stays valid without any of its lines.
 
-mod setting;
 mod behaviour;
+mod setting;
 
 use std::str::FromStr;
 use std::time::Duration;
 
 use strum::EnumString;
 
-pub use setting::{Definition, Setting};
 pub(crate) use behaviour::Behaviour;
+pub use setting::{Definition, Setting};
 pub(crate) use setting::{MEMORY_BYTES, NETWORK, NODE_LABEL};
 
 /// A part of a script that has no meaning.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use skep_plan::assignment::images::may_get;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{
@@ -18,7 +19,6 @@ use skep_proto::v1::{
 use skep_state::State;
 use tonic::Status;
 use tonic::transport::Channel;
-use skep_plan::assignment::images::may_get;
 
 use crate::control::Control;
 use crate::dispatch::Dispatcher;

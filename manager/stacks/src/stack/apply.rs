@@ -3,6 +3,15 @@
 use std::sync::Arc;
 
 use prost::Message;
+use skep_admission::access::{Denial, Permit};
+use skep_admission::validate;
+use skep_domain::allocate::is_mesh;
+use skep_domain::rollout::Rollout;
+use skep_domain::services::canonical::{replaces_tasks, same_meaning};
+use skep_domain::services::jobs::runs_once;
+use skep_domain::{services, volumes};
+use skep_plan::progress;
+use skep_plan::secret_versions::runs_with_deployments;
 use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::network::is_encrypted;
 use skep_proto::v1::{
@@ -11,15 +20,6 @@ use skep_proto::v1::{
 };
 use skep_proto::{HOST_NETWORK, image};
 use skep_state::State;
-use skep_domain::services::canonical::{replaces_tasks, same_meaning};
-use skep_domain::services::jobs::runs_once;
-use skep_plan::versions::runs_with_deployments;
-use skep_admission::access::{Denial, Permit};
-use skep_domain::rollout::Rollout;
-use skep_domain::allocate::is_mesh;
-use skep_plan::progress;
-use skep_admission::validate;
-use skep_domain::{services, volumes};
 
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::content::{self, FileVersion};
@@ -60,7 +60,11 @@ impl Goal<'_> {
             let network = validate::network(&batch.state, wanted.spec().clone(), NetworkId::new(&ids()));
             batch.put(&object, None, network.map_err(|why| invalid(&object, why))?)?;
         }
-        self.content.files.iter().filter(|_| !self.is_automatic_revision).try_for_each(|file| self.put_file(batch, file))
+        self.content
+            .files
+            .iter()
+            .filter(|_| !self.is_automatic_revision)
+            .try_for_each(|file| self.put_file(batch, file))
     }
 
     fn put_file(&self, batch: &mut StepBatch, file: &StackFile) -> Result<(), Stop> {
@@ -426,7 +430,9 @@ fn versions_mut(spec: &mut ServiceSpec) -> Vec<(StackObject, &mut String)> {
     let secrets = container.secrets.iter_mut();
     let secrets = secrets.map(|secret| (StackObject::new(Kind::Secret, &secret.secret_name), &mut secret.secret_id));
     let configs = container.configs.iter_mut();
-    secrets.chain(configs.map(|config| (StackObject::new(Kind::Config, &config.config_name), &mut config.config_id))).collect()
+    secrets
+        .chain(configs.map(|config| (StackObject::new(Kind::Config, &config.config_name), &mut config.config_id)))
+        .collect()
 }
 
 /// Refuses another mode. Validation would too, with a hint that does not fit a stack.

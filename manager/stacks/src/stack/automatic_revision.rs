@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use skep_domain::rollout::MANAGERS;
 use skep_proto::image;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
@@ -13,7 +14,6 @@ use skep_proto::v1::{
     StackObjectKind as Kind, StackRevision,
 };
 use skep_state::State;
-use skep_domain::rollout::MANAGERS;
 
 use super::content::{self, FileVersion};
 use super::error::Error;

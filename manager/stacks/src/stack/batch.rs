@@ -1,11 +1,11 @@
 //! The actions of one atomic command, and a copy of the state to which they are already applied.
 
 use prost::Message;
+use skep_admission::validate;
+use skep_domain::round::draft::PROVISIONAL;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Meta, StackObject, object};
 use skep_state::State;
-use skep_domain::round::draft::PROVISIONAL;
-use skep_admission::validate;
 
 use super::error::Error;
 

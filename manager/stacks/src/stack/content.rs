@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use prost::Message;
 use prost::bytes::Bytes;
+use skep_domain::services::canonical::canonical;
+use skep_domain::services::stack_of;
 use skep_proto::id::{Id, StackRevisionId};
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
@@ -11,8 +13,6 @@ use skep_proto::v1::{
     StackFile, StackNetwork, StackObject, StackRevision, StackService, object,
 };
 use skep_state::State;
-use skep_domain::services::canonical::canonical;
-use skep_domain::services::stack_of;
 
 use super::batch::COMMAND_BYTES;
 
@@ -274,8 +274,14 @@ pub(super) fn portable(state: &State, spec: &ServiceSpec) -> ServiceSpec {
 /// The secrets and configs that a specification uses, each with the id of its version.
 pub(super) fn files_of(spec: &ServiceSpec) -> Vec<(StackObject, &str)> {
     let container = spec.task().container();
-    let secrets = container.secrets.iter().map(|secret| (StackObject::new(Kind::Secret, &secret.secret_name), &*secret.secret_id));
-    let configs = container.configs.iter().map(|config| (StackObject::new(Kind::Config, &config.config_name), &*config.config_id));
+    let secrets = container
+        .secrets
+        .iter()
+        .map(|secret| (StackObject::new(Kind::Secret, &secret.secret_name), &*secret.secret_id));
+    let configs = container
+        .configs
+        .iter()
+        .map(|config| (StackObject::new(Kind::Config, &config.config_name), &*config.config_id));
     secrets.chain(configs).collect()
 }
 
@@ -290,4 +296,3 @@ pub(super) fn names(spec: &ServiceSpec, object: &StackObject) -> bool {
         }
     }
 }
-

@@ -3,6 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_domain::constraint::Class;
+use skep_domain::rollout::MANAGERS;
+use skep_domain::services::canonical::replaces_tasks;
+use skep_domain::verification::is_available;
+use skep_domain::{defaults, services};
+use skep_plan::images::requests;
+use skep_plan::orchestrate::settle::{JOB_TIMEOUT, STOP_TIMEOUT};
+use skep_plan::progress::change::STALL_TIMEOUT;
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{
@@ -10,14 +18,6 @@ use skep_proto::v1::{
     StackDeployment, StackObject, StackObjectKind as Kind, StackService, StackStep, StackWork, TaskState,
 };
 use skep_state::State;
-use skep_domain::services::canonical::replaces_tasks;
-use skep_plan::orchestrate::settle::{JOB_TIMEOUT, STOP_TIMEOUT};
-use skep_plan::progress::change::STALL_TIMEOUT;
-use skep_domain::constraint::Class;
-use skep_domain::verification::is_available;
-use skep_domain::rollout::MANAGERS;
-use skep_plan::images::requests;
-use skep_domain::{defaults, services};
 
 use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
@@ -70,7 +70,8 @@ pub(super) fn advance(
             history::end(stack, DeploymentResult::Replaced, &cause, times.now);
         }
         Err(Halt::Failed(failure)) => {
-            deployment.is_untried = history::is_automatic_revision(deployment) && !is_caused_by_image(&batch.state, work, &failure);
+            deployment.is_untried =
+                history::is_automatic_revision(deployment) && !is_caused_by_image(&batch.state, work, &failure);
             fail(&batch.state, stack, failure, times.now, ids);
         }
     }
@@ -81,7 +82,9 @@ pub(super) fn advance(
 fn is_caused_by_image(state: &State, work: &StackWork, failure: &DeploymentFailure) -> bool {
     let lacks_image = failure.task.as_ref().and_then(|id| state.task(id)).is_some_and(|task| {
         // The task of a job is usually not prepared in advance, so a node that does not get its image rejects it.
-        task.image_pull_failed || task.observed() == TaskState::Preparing || task.job && task.observed() == TaskState::Rejected
+        task.image_pull_failed
+            || task.observed() == TaskState::Preparing
+            || task.job && task.observed() == TaskState::Rejected
     });
     !lacks_image && work.steps.iter().any(|step| step.is_changed && step.name == failure.service)
 }
@@ -177,7 +180,8 @@ fn take_steps(
         let changed = work.steps.iter().filter(|step| step.is_changed);
         let changed = changed.filter_map(|step| batch.state.service(ServiceId::new(&step.service_id)));
         let mut changed = changed.filter(|service| !service.is_job());
-        let killed = changed.find_map(|service| monitoring::memory_kill(&batch.state, &service, deployment.started_at()));
+        let killed =
+            changed.find_map(|service| monitoring::memory_kill(&batch.state, &service, deployment.started_at()));
         killed.map_or(Ok(()), |failure| Err(Halt::Failed(failure)))?;
     }
     if let Some(until) = wait_for_job(jobs::before_removals(&batch.state, goal).as_deref(), deployment, times)? {
@@ -252,8 +256,10 @@ fn wait_for_images(
     times: RoundTimes,
 ) -> Result<Option<UnixTime>, Halt> {
     let (displaced, class) = (goal.displaced(state, wanted), Class::of(wanted.task().placement()));
-    let tasks =
-        displaced.iter().filter(|service| !service.removing && !service.is_job()).flat_map(|service| state.tasks_of_service(service.id()));
+    let tasks = displaced
+        .iter()
+        .filter(|service| !service.removing && !service.is_job())
+        .flat_map(|service| state.tasks_of_service(service.id()));
     let nodes = tasks.filter(|task| is_available(state, task)).filter_map(|task| state.node_of(task));
     let node_ids: BTreeSet<String> =
         nodes.filter(|node| class.check(node).is_ok()).map(|node| node.id.clone()).collect();
@@ -262,7 +268,8 @@ fn wait_for_images(
     }
     let requested_ns = step.preparation.as_ref().map_or(times.now.as_ns(), |stored| stored.requested_ns);
     let id = format!("{}/{requested_ns}", step.name);
-    let until = UnixTime::from_ns(requested_ns).max(times.elected_at) + timeout.unwrap_or(skep_domain::verification::IMAGE_TIMEOUT);
+    let until = UnixTime::from_ns(requested_ns).max(times.elected_at)
+        + timeout.unwrap_or(skep_domain::verification::IMAGE_TIMEOUT);
     let request = Some(ImageRequest { id: id.clone(), images: skep_proto::image::all(wanted.task().container()) });
     let node_ids = node_ids.into_iter().take(MAX_PREPARED_NODES).collect();
     let preparation = step.preparation.insert(HandoverPreparation { node_ids, request, requested_ns });
@@ -354,9 +361,8 @@ fn is_due(service: &StackService, verdicts: &BTreeMap<String, Verdict>, is_stric
             (Some(Verdict::Converging { is_healthy, .. }), DependencyCondition::Healthy) => *is_healthy,
             (Some(Verdict::Converging { .. }), DependencyCondition::Completed) => false,
             (Some(_), DependencyCondition::Started) => true,
-            (Some(Verdict::Failed(failure)), _) | (Some(Verdict::FailingChecks(failure)), DependencyCondition::Completed) => {
-                unmet(failure.clone())?
-            }
+            (Some(Verdict::Failed(failure)), _)
+            | (Some(Verdict::FailingChecks(failure)), DependencyCondition::Completed) => unmet(failure.clone())?,
             (Some(Verdict::Incomplete(text)), DependencyCondition::Completed) => because(text.clone())?,
             (Some(Verdict::Ready { has_ended: true }), DependencyCondition::Healthy) => because(format!(
                 "service {other} is not healthy: its tasks exited, and its restart policy does not restart them"
@@ -407,7 +413,12 @@ pub fn monitored_until(stack: &Stack) -> Option<UnixTime> {
 }
 
 /// The stack, if the monitoring period of its newest revision ends now: the time is over, or the revision failed.
-pub(super) fn end_monitoring(state: &State, stack: &Stack, now: UnixTime, ids: &mut dyn FnMut() -> String) -> Option<Stack> {
+pub(super) fn end_monitoring(
+    state: &State,
+    stack: &Stack,
+    now: UnixTime,
+    ids: &mut dyn FnMut() -> String,
+) -> Option<Stack> {
     let until = monitored_until(stack)?;
     let failure = if now < until { Some(monitoring::failure(state, stack, now)?) } else { None };
     let mut next = stack.clone();

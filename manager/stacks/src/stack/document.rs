@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use skep_admission::validate;
 use skep_common::labels::{UPDATE, UpdatePace};
+use skep_domain::allocate::is_mesh;
+use skep_domain::defaults;
+use skep_domain::services::jobs::runs_once;
 use skep_proto::id::VolumeId;
 use skep_proto::v1::{
     Config, DependencyCondition, Secret, ServiceSpec, Stack, StackDocument, StackFile, StackNetwork,
     StackObjectKind as Kind, StackRevision, StackService, UpdateConfig, UpdateOrder,
 };
 use skep_state::State;
-use skep_domain::services::jobs::runs_once;
-use skep_domain::allocate::is_mesh;
-use skep_domain::defaults;
-use skep_admission::validate;
 
 use super::apply::invalid;
 use super::content::{self, FileVersion};
@@ -57,7 +57,8 @@ pub(super) fn read(
     }
     let secrets = secrets.iter().map(|spec| Secret { spec: Some(spec.clone()), ..Secret::default() });
     let configs = configs.iter().map(|spec| Config { spec: Some(spec.clone()), ..Config::default() });
-    let kept: Vec<StackFile> = stack.deployments.iter().flat_map(|revision| content::of(state, revision).files).collect();
+    let kept: Vec<StackFile> =
+        stack.deployments.iter().flat_map(|revision| content::of(state, revision).files).collect();
     let mut versions = Vec::new();
     for mut given in secrets.map(FileVersion::of_secret).chain(configs.map(FileVersion::of_config)) {
         given.annotations.set_stack(&stack.id);

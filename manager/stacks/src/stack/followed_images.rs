@@ -36,8 +36,11 @@ pub(super) fn keep_digests(
     if names.is_empty() {
         return Ok(());
     }
-    let content_of = |revision: Option<&StackDeployment>| revision.map(|deployment| content::of(state, deployment)).unwrap_or_default();
-    let (newest, good) = (content_of(stack.newest()), content_of(stack.deployments.iter().find(|deployment| deployment.is_good())));
+    let content_of = |revision: Option<&StackDeployment>| {
+        revision.map(|deployment| content::of(state, deployment)).unwrap_or_default()
+    };
+    let (newest, good) =
+        (content_of(stack.newest()), content_of(stack.deployments.iter().find(|deployment| deployment.is_good())));
     let mut present = StackRevision::default();
     content::capture(state, &mut present, &content::members(state, &stack.id), false);
     let [newest, good, present] = [&newest, &good, &present].map(containers);
@@ -69,7 +72,9 @@ pub(super) fn keep_digests(
 /// A content without the digests that automatic revisions change.
 pub(super) fn without_digests(state: &State, mut content: StackRevision) -> StackRevision {
     let names = followed_names(state, &content);
-    for service in content.services.iter_mut().filter(|service| image_name(service).is_some_and(|name| names.contains(&name))) {
+    for service in
+        content.services.iter_mut().filter(|service| image_name(service).is_some_and(|name| names.contains(&name)))
+    {
         let task = service.spec.get_or_insert_default().task.get_or_insert_default();
         image::set_digest(task.container.get_or_insert_default(), "");
     }

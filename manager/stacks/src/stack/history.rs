@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_admission::access::quotas::{self, Occasion};
+use skep_domain::rollout::MANAGERS;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     DeploymentResult, Service, Stack, StackChange, StackDeployment, StackFile, StackObject, StackProvenance,
     StackRevision, StackStep, StackWork,
 };
 use skep_state::State;
-use skep_admission::access::quotas::{Occasion, self};
-use skep_domain::rollout::MANAGERS;
 
 use super::apply::Goal;
 use super::content::{self, FileVersion};
@@ -46,7 +46,10 @@ pub fn failed_request(stack: &Stack) -> Option<&StackDeployment> {
 /// deployed. Rollbacks lack them.
 pub(super) fn automatic_revision_settings(stack: &Stack) -> (bool, i64) {
     let origin = stack.newest().map(|newest| newest.origin);
-    let deployed = stack.deployments.iter().find(|deployment| deployment.is_good() && deployment.restores == 0 && Some(deployment.origin) == origin);
+    let deployed = stack
+        .deployments
+        .iter()
+        .find(|deployment| deployment.is_good() && deployment.restores == 0 && Some(deployment.origin) == origin);
     deployed.map(|deployment| (deployment.keeps_failure, deployment.timeout_ns)).unwrap_or_default()
 }
 
@@ -62,7 +65,8 @@ pub(super) fn start(
     // What an unsuccessful deployment has changed is not verified yet.
     let earlier =
         if stack.newest().is_some_and(StackDeployment::is_good) { &[] } else { stack.work().steps.as_slice() };
-    let is_unverified = |name: &str| earlier.iter().any(|step| step.name == name && step.is_changed && step.applied_ns != 0);
+    let is_unverified =
+        |name: &str| earlier.iter().any(|step| step.name == name && step.is_changed && step.applied_ns != 0);
     let steps = content.services.iter().map(|service| {
         let (name, existing) = (service.name(), content::service(state, service.name()).unwrap_or_default());
         StackStep {
@@ -114,7 +118,8 @@ fn updated_versions(state: &State, stack: &Stack) -> Vec<String> {
     let updated = |file: &StackFile| {
         let object = content::file_object(file);
         let current = FileVersion::current(state, file.kind(), &object.name);
-        let current = current.filter(|spec| spec.annotations.stack() == Some(&*stack.id) && !unverified.contains(&spec.id));
+        let current =
+            current.filter(|spec| spec.annotations.stack() == Some(&*stack.id) && !unverified.contains(&spec.id));
         let version = current.or_else(|| recorded.iter().find(|version| version.object() == object).cloned())?;
         (version.id != file.version_id).then_some(version.id)
     };

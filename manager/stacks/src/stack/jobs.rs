@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_domain::nodes::is_lost;
+use skep_domain::services;
+use skep_domain::services::jobs::runs_once;
+use skep_domain::services::slots::is_live;
+use skep_plan::orchestrate::unplaced::unplaced_tasks;
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, ServiceSpec, StackObjectKind, StackRevision, Task, TaskState};
 use skep_state::State;
-use skep_plan::orchestrate::unplaced::unplaced_tasks;
-use skep_domain::services::slots::is_live;
-use skep_domain::services::jobs::runs_once;
-use skep_domain::nodes::is_lost;
-use skep_domain::services;
 
-use super::apply::{Goal, self};
+use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
 use super::content;
 
@@ -41,7 +41,9 @@ pub(super) fn before_change(
 fn dependencies(state: &State, goal: Goal<'_>, job: &str) -> BTreeSet<String> {
     let stack = state.stack(StackId::new(goal.stack)).unwrap_or_default();
     let stored = stack.deployments.iter().map(|deployment| content::of(state, deployment));
-    let has_job = |revision: &StackRevision| revision.services.iter().any(|service| service.name() == job && !service.is_leftover);
+    let has_job = |revision: &StackRevision| {
+        revision.services.iter().any(|service| service.name() == job && !service.is_leftover)
+    };
     let revision = std::iter::once(goal.content.clone()).chain(stored).find(has_job).unwrap_or_default();
     // Each service of a revision comes after its dependencies.
     let mut found = BTreeSet::new();
@@ -87,7 +89,10 @@ pub(super) fn before_removals(state: &State, goal: Goal<'_>) -> Option<Arc<Servi
 pub(super) fn running(state: &State, stack: &str, name: &str) -> Option<Arc<Service>> {
     let job = content::service(state, name).filter(|service| runs_once(service.spec()))?;
     let stack = state.stack(StackId::new(stack)).unwrap_or_default();
-    let has_failed = stack.deployments.iter().any(|deployment| deployment.failed_service == name && deployment.ended_ns >= job.spec_ns);
+    let has_failed = stack
+        .deployments
+        .iter()
+        .any(|deployment| deployment.failed_service == name && deployment.ended_ns >= job.spec_ns);
     (!has_failed && is_run_in_progress(state, &job) && unplaced_tasks(state, &job).is_empty()).then_some(job)
 }
 

@@ -29,8 +29,8 @@
 //! 5. A failure in the next five minutes still counts against the revision (`manager/stacks/src/stack/monitoring.rs`).
 //! 6. The client polls the stack and prints its result (`cli/src/commands/stack/watch.rs`).
 
-mod automatic_revision;
 mod apply;
+mod automatic_revision;
 mod batch;
 mod content;
 mod deploy;
@@ -40,6 +40,7 @@ mod feasibility;
 mod followed_images;
 mod history;
 mod jobs;
+mod monitoring;
 mod preview;
 mod removal;
 mod request;
@@ -49,13 +50,12 @@ mod takeover;
 mod times;
 mod verdict;
 mod view;
-mod monitoring;
 
+use skep_plan::secret_versions::STAGING_TIME;
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, DeploymentResult, Stack, StackRevision};
 use skep_state::State;
-use skep_plan::versions::STAGING_TIME;
 
 pub(crate) use automatic_revision::{create_automatic_revision, defined_services};
 use batch::StepBatch;
@@ -63,11 +63,11 @@ pub use content::missing_services;
 pub use deploy::monitored_until;
 pub use error::Error;
 pub use history::failed_request;
+pub use monitoring::MONITORING_PERIOD;
 pub use removal::remove;
 pub use request::{Prepared, prepare};
 pub use times::RoundTimes;
 pub use view::{list, view};
-pub use monitoring::MONITORING_PERIOD;
 
 /// The next steps of all stacks.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -89,7 +89,9 @@ pub fn plan(state: &State, times: RoundTimes, ids: &mut dyn FnMut() -> String) -
     // Each stack sees the steps of those before it, so that their new networks get different subnets.
     let mut latest = state.clone();
     for stack in state.stacks() {
-        round.commands.extend(deploy::end_monitoring(&latest, stack, times.now, ids).map(|next| vec![Action::put(next)]));
+        round
+            .commands
+            .extend(deploy::end_monitoring(&latest, stack, times.now, ids).map(|next| vec![Action::put(next)]));
         let next_check = monitored_until(stack).map(|_| times.now + monitoring::INTERVAL);
         round.next_wake = round.next_wake.into_iter().chain(next_check).min();
         if !stack.removing && stack.deploying().is_none() && !removal::is_abandoned(state, stack) {

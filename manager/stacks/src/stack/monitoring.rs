@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_domain::facts::{are_credible, failed_requests, has_memory_kill};
+use skep_domain::services;
+use skep_domain::verification::{MEMORY_KILL, is_available};
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Stack, StackDeployment, StackStep, Task};
 use skep_state::State;
-use skep_domain::facts::{are_credible, failed_requests, has_memory_kill};
-use skep_domain::verification::{MEMORY_KILL, is_available};
-use skep_domain::services;
 
 use super::verdict::{DeploymentFailure, with_error};
 
@@ -40,7 +40,8 @@ pub(super) fn failure(state: &State, stack: &Stack, now: UnixTime) -> Option<(De
     let is_unexplained = |(failure, at): &Incident, revision: &StackDeployment| {
         let networks = || monitored.iter().flat_map(|(service, _)| &service.spec().task().networks);
         let is_near = |other: &Service| {
-            let shares_network = |target| other.spec().task().networks.iter().any(|attachment| attachment.target == target);
+            let shares_network =
+                |target| other.spec().task().networks.iter().any(|attachment| attachment.target == target);
             services::stack_of(other) == Some(&stack.id) || networks().any(|own| shares_network(own.target.as_str()))
         };
         let explains = |other: &Service| match monitored.iter().find(|(service, _)| service.id == other.id) {
@@ -60,7 +61,9 @@ pub(super) fn failure(state: &State, stack: &Stack, now: UnixTime) -> Option<(De
     of_tasks.or_else(|| {
         let revision = monitored.iter().map(|(_, revision)| *revision).max_by_key(|revision| revision.number)?;
         // Any service of the stack counts, because an unchanged web server may pass its requests to a changed one.
-        let own = state.routed_services().filter(|service| !service.removing && services::stack_of(service) == Some(&stack.id));
+        let own = state
+            .routed_services()
+            .filter(|service| !service.removing && services::stack_of(service) == Some(&stack.id));
         let mut incidents = own.filter_map(|service| failing_requests(state, service, revision.started_at(), now));
         incidents.find(|incident| is_unexplained(incident, revision)).map(|(failure, _)| (failure, revision.number))
     })
@@ -69,9 +72,13 @@ pub(super) fn failure(state: &State, stack: &Stack, now: UnixTime) -> Option<(De
 /// The services that a deployment has changed less than five minutes ago, each with that deployment.
 fn monitored_services<'a>(state: &State, stack: &'a Stack, now: UnixTime) -> Vec<(Arc<Service>, &'a StackDeployment)> {
     let monitored = |step: &StackStep| {
-        let service = state.service(ServiceId::new(&step.service_id)).filter(|service| !service.removing && !service.is_job())?;
-        let is_recent =
-            |deployment: &&StackDeployment| deployment.is_good() && deployment.undoes == 0 && now < UnixTime::from_ns(deployment.ended_ns) + MONITORING_PERIOD;
+        let service =
+            state.service(ServiceId::new(&step.service_id)).filter(|service| !service.removing && !service.is_job())?;
+        let is_recent = |deployment: &&StackDeployment| {
+            deployment.is_good()
+                && deployment.undoes == 0
+                && now < UnixTime::from_ns(deployment.ended_ns) + MONITORING_PERIOD
+        };
         let revision =
             if step.is_changed { stack.newest() } else { stack.deployment(service.stack_revision).filter(is_recent) }?;
         // Otherwise a user has given it other tasks since.
@@ -116,13 +123,15 @@ pub(super) fn memory_kill(state: &State, service: &Service, since: UnixTime) -> 
 
 /// Finds that most requests of a service fail, and did not before `since`.
 fn failing_requests(state: &State, service: &Service, since: UnixTime, now: UnixTime) -> Option<Incident> {
-    let reports = failed_requests(state).filter(|report| report.fault.service_id == service.id && report.fault.task_id.is_empty());
+    let reports = failed_requests(state)
+        .filter(|report| report.fault.service_id == service.id && report.fault.task_id.is_empty());
     // Old tasks answer all clients during the canary phase, unless they had to stop first. And reports take a moment.
     let exposed = if has_data(service) { since } else { since + DELAY };
     let (new, old): (Vec<_>, Vec<_>) =
         reports.filter(|report| now.since(report.since) >= 2 * DELAY).partition(|report| report.began() > exposed);
-    let runs_task =
-        |node: &NodeId| state.tasks_of_service(service.id()).any(|task| task.is_ready() && task.node_id() == Some(node));
+    let runs_task = |node: &NodeId| {
+        state.tasks_of_service(service.id()).any(|task| task.is_ready() && task.node_id() == Some(node))
+    };
     let is_new = are_credible(state, &new, runs_task) && !are_credible(state, &old, runs_task);
     let first = new.iter().min_by_key(|report| report.since).filter(|_| is_new)?;
     let cause = format!("{} to service {} {}", first.requests(), service.name(), first.outcome());
@@ -132,7 +141,8 @@ fn failing_requests(state: &State, service: &Service, since: UnixTime, now: Unix
 
 /// Whether a service has no task that works, or had none shortly before `at`. `since`: the start of the deployment.
 fn had_outage(state: &State, service: &Service, since: UnixTime, at: UnixTime) -> bool {
-    let mut tasks = state.tasks_of_service(service.id()).filter(|task| task.in_service() && !task.is_prepared()).peekable();
+    let mut tasks =
+        state.tasks_of_service(service.id()).filter(|task| task.in_service() && !task.is_prepared()).peekable();
     if tasks.peek().is_none() {
         return service.meta().updated_at() + AFTERMATH > since;
     }

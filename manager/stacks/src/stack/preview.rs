@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use skep_admission::validate;
+use skep_domain::allocate::is_mesh;
+use skep_domain::services::canonical::{canonical, replaces_tasks};
+use skep_domain::services::jobs::runs_once;
+use skep_domain::services::target::tasks_to_replace;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     NetworkSpec, Service, ServiceSpec, StackAction, StackChange, StackFile, StackObject, StackObjectKind as Kind,
     TaskState,
 };
 use skep_state::State;
-use skep_domain::services::canonical::{canonical, replaces_tasks};
-use skep_domain::services::target::tasks_to_replace;
-use skep_domain::allocate::is_mesh;
-use skep_domain::services::jobs::runs_once;
-use skep_admission::validate;
 
 use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
@@ -96,7 +96,8 @@ pub(super) fn run(
                 .map_err(|why| apply::invalid(&StackObject::new(Kind::Service, name), why))?;
         }
         // Validation accepts what it has returned, and only its type has warnings.
-        let warnings = validate::service(&after, new.spec().clone(), Some(&*new)).map(|valid| validate::warnings(&valid));
+        let warnings =
+            validate::service(&after, new.spec().clone(), Some(&*new)).map(|valid| validate::warnings(&valid));
         let of_routes = validate::route_warnings(&after, new.spec(), content::service(before, name).as_deref());
         let warnings = warnings.unwrap_or_default().into_iter().chain(of_routes);
         let warnings = warnings.chain(validate::replica_limit_warning(before, new.spec()));
@@ -192,7 +193,8 @@ fn service_change(before: &State, after: &State, new: &Service) -> Option<StackC
     let files = content::files_of(new_spec).into_iter().filter(is_new);
     let mut details: Vec<String> = files.map(|(file, _)| format!("new content of {file}")).collect();
     for mount in &new_container.mounts {
-        let mut same = old_container.mounts.iter().filter(|former| former.target == mount.target && former.source == mount.source);
+        let mut same =
+            old_container.mounts.iter().filter(|former| former.target == mount.target && former.source == mount.source);
         if same.any(|former| former.image_digest != mount.image_digest) {
             details.push(format!("new digest of the mounted image {}", mount.source));
         }
@@ -237,7 +239,10 @@ fn job_note(before: &State, after: &State, name: &str) -> Option<String> {
 fn constraint_note(after: &State, wanted: &ServiceSpec) -> Option<String> {
     let service = content::service(after, &wanted.annotations().name)?;
     (service.spec().task().placement().constraints != wanted.task().placement().constraints).then(|| {
-        format!("service {} keeps its constraints: the previous ones exclude the node that has its data", service.name())
+        format!(
+            "service {} keeps its constraints: the previous ones exclude the node that has its data",
+            service.name()
+        )
     })
 }
 
@@ -255,15 +260,15 @@ fn awaited_jobs(before: &State, goal: Goal<'_>, changes: &[StackChange], now: Un
 /// Says that a published port leads to another port of the containers before their update has ended.
 fn port_note(change: &StackChange) -> Option<String> {
     let (old, new) = (change.before.as_ref()?.endpoint(), change.after.as_ref()?.endpoint());
-    let moved = new
-        .ports
-        .iter()
-        .filter(|port| change.replaces_tasks && is_mesh(port) && port.published_port != 0)
-        .find(|port| {
-            let mut former =
-                old.ports.iter().filter(|old_port| (old_port.published_port, old_port.protocol) == (port.published_port, port.protocol));
-            former.any(|former| former.target_port != port.target_port)
-        })?;
+    let moved =
+        new.ports.iter().filter(|port| change.replaces_tasks && is_mesh(port) && port.published_port != 0).find(
+            |port| {
+                let mut former = old.ports.iter().filter(|old_port| {
+                    (old_port.published_port, old_port.protocol) == (port.published_port, port.protocol)
+                });
+                former.any(|former| former.target_port != port.target_port)
+            },
+        )?;
     let (name, published, target) = (&change.name, moved.published_port, moved.target_port);
     Some(format!(
         "service {name}: port {published} switches to {target} immediately; old tasks that don't listen there fail requests"

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use skep_domain::services;
 use skep_proto::id::{ServiceId, StackId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, DeploymentResult, RemoveStackResponse, Service, Stack, StackAction, StackWork};
 use skep_state::State;
-use skep_domain::services;
 
 use super::batch::{StepBatch, Stop};
 use super::error::Error;
@@ -30,7 +30,8 @@ pub fn remove(state: &State, name: &str, now: UnixTime) -> Result<(Vec<Action>, 
         }
     }
     answer.warning = routes::removal_warning(state, &members);
-    let mut stack = stored.map_or_else(|| Stack { id: name.to_owned(), ..Stack::default() }, |stack| stack.as_ref().clone());
+    let mut stack =
+        stored.map_or_else(|| Stack { id: name.to_owned(), ..Stack::default() }, |stack| stack.as_ref().clone());
     history::end(&mut stack, DeploymentResult::Replaced, "the stack is being removed", now);
     (stack.removing, stack.work) = (true, Some(StackWork { removals: members, ..StackWork::default() }));
     Ok((vec![Action::put(stack)], answer))

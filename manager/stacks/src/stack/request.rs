@@ -317,9 +317,7 @@ fn check_leftover_writers(
                 format!(
                     "service {name} would write to {data} while service {former}, which is not in the file, still does"
                 ),
-                format!(
-                    "with --prune, {name} starts after {former} stops; to run both, keep both in the file"
-                ),
+                format!("with --prune, {name} starts after {former} stops; to run both, keep both in the file"),
             ));
         }
     }

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use skep_common::labels::{HTTP, HttpSettings};
+use skep_domain::routing::report::{self, RouteReport};
+use skep_domain::services;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Service, ServiceSpec, StackObject, StackObjectKind};
 use skep_state::State;
-use skep_domain::routing::report::{RouteReport, self};
-use skep_domain::services;
 
 use super::content;
 use super::times::RoundTimes;

@@ -7,13 +7,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_domain::services;
+use skep_domain::services::canonical::replaces_tasks;
+use skep_domain::volumes::written;
+use skep_plan::orchestrate::handover::has_writing_task;
+use skep_plan::progress;
 use skep_proto::v1::{Service, ServiceSpec, StackRevision};
 use skep_state::State;
-use skep_domain::services::canonical::replaces_tasks;
-use skep_plan::orchestrate::handover::has_writing_task;
-use skep_domain::volumes::written;
-use skep_plan::progress;
-use skep_domain::services;
 
 use super::content;
 
@@ -74,7 +74,9 @@ fn may_wait_for_data(state: &State, revision: &StackRevision, name: &str) -> boo
         if added_data(state, service.spec()).iter().any(has_writer) {
             return true;
         }
-        open.extend(service.depends_on.iter().map(|dependency| dependency.service.as_str()).filter(|other| seen.insert(other)));
+        open.extend(
+            service.depends_on.iter().map(|dependency| dependency.service.as_str()).filter(|other| seen.insert(other)),
+        );
     }
     false
 }

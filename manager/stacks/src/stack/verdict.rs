@@ -4,16 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_domain::defaults;
+use skep_domain::nodes::{HEARTBEAT_POLL_INTERVAL, is_silent};
+use skep_domain::verification::{self, CRASH_LOOP};
+use skep_plan::orchestrate::settle::JOB_TIMEOUT;
+use skep_plan::progress;
+use skep_plan::progress::change::{self, STALL_TIMEOUT};
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{Service, ServiceProgress, StackStep, Task, TaskState};
 use skep_state::State;
-use skep_plan::orchestrate::settle::JOB_TIMEOUT;
-use skep_plan::progress::change::{STALL_TIMEOUT, self};
-use skep_domain::nodes::{HEARTBEAT_POLL_INTERVAL, is_silent};
-use skep_domain::verification::{CRASH_LOOP, self};
-use skep_domain::defaults;
-use skep_plan::progress;
 
 use super::times::RoundTimes;
 
@@ -130,7 +130,8 @@ impl Judge<'_> {
     /// The policies of the service have given up.
     fn stopped(&self) -> Option<Verdict> {
         let failed_revision = self.service.failed_revision;
-        let is_rolled_back = self.context.applied.is_some_and(|(_, own)| failed_revision != 0 && failed_revision >= own);
+        let is_rolled_back =
+            self.context.applied.is_some_and(|(_, own)| failed_revision != 0 && failed_revision >= own);
         let (what, reason) = if is_rolled_back {
             let result = self.service.history.first().and_then(|failed| failed.result.as_ref());
             ("failed and was rolled back by its update policy", result.map_or("", |status| &status.message))
@@ -221,8 +222,9 @@ impl Judge<'_> {
         let until = self.tasks.iter().copied().filter(is_progress).map(change::last_event).fold(start, UnixTime::max)
             + timeout
             + self.configured_waits();
-        let is_unreported =
-            |task: &Task| !verification::is_verified(task) && self.state.node_of(task).is_some_and(|node| is_silent(&node));
+        let is_unreported = |task: &Task| {
+            !verification::is_verified(task) && self.state.node_of(task).is_some_and(|node| is_silent(&node))
+        };
         let is_healthy = self.progress.monitoring && !self.live().any(is_unreported);
         if until > self.context.times.now || (is_healthy && self.context.applied.is_none()) {
             let has_run = |task: &&Task| {
@@ -267,11 +269,12 @@ impl Judge<'_> {
 
     /// The time without progress that the specification itself asks for.
     fn configured_waits(&self) -> Duration {
-        let policies =
-            [&self.service.spec().update, &self.service.spec().rollback].map(|config| defaults::update(config.as_ref()));
+        let policies = [&self.service.spec().update, &self.service.spec().rollback]
+            .map(|config| defaults::update(config.as_ref()));
         let [update, rollback] = policies.map(|policy| policy.delay() + policy.monitor());
         let health = self.service.spec().task().container().healthcheck.as_ref();
-        let health = health.map_or(Duration::ZERO, |check| duration(check.start_period_ns) + duration(check.interval_ns));
+        let health =
+            health.map_or(Duration::ZERO, |check| duration(check.start_period_ns) + duration(check.interval_ns));
         update.max(rollback) + health + defaults::stop_grace(self.service)
     }
 

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use skep_domain::{routing, services};
+use skep_plan::progress;
 use skep_proto::id::{ServiceFailuresId, StackId};
 use skep_proto::v1::{
     Stack, StackDependencies, StackDeployment, StackFailureLog, StackObjectKind as Kind, StackProgress, StackStep,
     StackView,
 };
 use skep_state::State;
-use skep_domain::{routing, services};
-use skep_plan::progress;
 
 use super::error::Error;
 use super::{content, jobs, source};
@@ -49,14 +49,19 @@ pub fn view(state: &State, name: &str) -> Result<StackView, Error> {
             deployments: stack.deployments.clone(),
             progress: progress_of(state, &stack),
             dependencies: stack.newest().map(|newest| dependencies(state, newest)).unwrap_or_default(),
-            logs: stack.deployments.iter().filter_map(|deployment| Some((deployment.number, log_of(state, deployment)?))).collect(),
+            logs: stack
+                .deployments
+                .iter()
+                .filter_map(|deployment| Some((deployment.number, log_of(state, deployment)?)))
+                .collect(),
             ..view
         }),
     }
 }
 
 fn dependencies(state: &State, deployment: &StackDeployment) -> BTreeMap<String, StackDependencies> {
-    let dependent = content::of(state, deployment).services.into_iter().filter(|service| !service.depends_on.is_empty());
+    let dependent =
+        content::of(state, deployment).services.into_iter().filter(|service| !service.depends_on.is_empty());
     let entries = dependent.map(|service| {
         let services = service.depends_on.iter().map(|other| other.service.clone()).collect();
         (service.name().to_owned(), StackDependencies { services })

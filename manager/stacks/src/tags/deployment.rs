@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use skep_admission::access::admit;
+use skep_admission::validate;
+use skep_domain::rollout::MANAGERS;
+use skep_domain::tags::{TagQuery, attempts};
 use skep_proto::id::StackId;
 use skep_proto::image;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, FollowedTag, Service, Stack, StackObject, StackObjectKind};
 use skep_state::State;
-use skep_domain::tags::{TagQuery, attempts};
-use skep_admission::access::admit;
-use skep_domain::rollout::MANAGERS;
-use skep_admission::validate;
 
-use super::following::{FollowingService, TagStatus, self};
+use super::following::{self, FollowingService, TagStatus};
 use super::polls::stored_text;
 use crate::stack::{Error, Prepared, create_automatic_revision, defined_services};
 
@@ -55,7 +55,8 @@ pub fn deploy(
 }
 
 fn due_services<'a>(state: &'a State, query: &TagQuery, digest: &str, now: UnixTime) -> Vec<FollowingService<'a>> {
-    let due = following::all(state).filter(|following| matches!(following.status, TagStatus::Waiting(due) if due <= now));
+    let due =
+        following::all(state).filter(|following| matches!(following.status, TagStatus::Waiting(due) if due <= now));
     due.filter(|following| following.tag.digest == digest && following.query() == *query).collect()
 }
 
@@ -73,7 +74,8 @@ fn admitted(
     admitted.unwrap_or_else(|error| {
         let refusal = stored_text(&error.to_string());
         let changed = group.iter().filter(|following| following.tag.refusal != refusal);
-        let changed = changed.map(|following| following.with_tag(FollowedTag { refusal: refusal.clone(), ..following.tag.clone() }));
+        let changed = changed
+            .map(|following| following.with_tag(FollowedTag { refusal: refusal.clone(), ..following.tag.clone() }));
         Prepared { commit: changed.map(Action::put).collect(), ..Prepared::default() }
     })
 }

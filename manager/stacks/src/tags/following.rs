@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_domain::rollout::{self, Rollout};
+use skep_domain::services::target::tasks_to_replace;
+use skep_domain::tags::{TagQuery, attempts, registry};
 use skep_proto::id::{ImageNameId, StackId};
 use skep_proto::image;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FollowedTag, Service, Stack};
 use skep_state::State;
-use skep_domain::services::target::tasks_to_replace;
-use skep_domain::rollout::{Rollout, self};
-use skep_domain::tags::{TagQuery, attempts, registry};
 
 use crate::stack::{StackState, missing_services, state_of};
 
@@ -42,11 +42,17 @@ pub struct FollowingService<'a> {
 
 /// All services that follow their tags.
 pub fn all(state: &State) -> impl Iterator<Item = FollowingService<'_>> {
-    let mut all: Vec<_> = state.following_services().filter_map(|service| FollowingService::of(state, service)).collect();
+    let mut all: Vec<_> =
+        state.following_services().filter_map(|service| FollowingService::of(state, service)).collect();
     // A service with a longer delay would otherwise run the stack's jobs with that digest again.
-    let key = |following: &FollowingService<'_>| (following.stack().to_owned(), following.tag.image.clone(), following.tag.digest.clone());
-    let used: BTreeSet<_> =
-        all.iter().filter(|following| following.status == TagStatus::Used && !following.stack().is_empty()).map(key).collect();
+    let key = |following: &FollowingService<'_>| {
+        (following.stack().to_owned(), following.tag.image.clone(), following.tag.digest.clone())
+    };
+    let used: BTreeSet<_> = all
+        .iter()
+        .filter(|following| following.status == TagStatus::Used && !following.stack().is_empty())
+        .map(key)
+        .collect();
     for following in &mut all {
         if matches!(following.status, TagStatus::Waiting(_)) && used.contains(&key(following)) {
             following.status = TagStatus::Used;
@@ -111,7 +117,9 @@ pub fn is_settled(state: &State, service: &Service) -> bool {
         Rollout::of(service) == Rollout::Done && !service.is_yielding() && !is_pending()
     };
     let Some(stack) = stack_of(state, service) else { return is_done(service) };
-    let mut members = state.services().filter(|service| !service.removing && service.spec().annotations().stack() == Some(&*stack.id));
+    let mut members = state
+        .services()
+        .filter(|service| !service.removing && service.spec().annotations().stack() == Some(&*stack.id));
     matches!(state_of(&stack), StackState::Deployed | StackState::RolledBack { .. })
         && stack.newest().is_some_and(|newest| missing_services(state, newest).is_empty())
         && members.all(|member| is_done(member))

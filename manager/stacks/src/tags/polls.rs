@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_common::{inline_hints, text};
+use skep_domain::tags::{PollFailure, TagQuery, attempts, registry};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, FollowedTag};
 use skep_state::State;
-use skep_domain::tags::{PollFailure, TagQuery, attempts, registry};
 
-use super::following::{FollowingService, TagStatus, self};
+use super::following::{self, FollowingService, TagStatus};
 
 /// The time between two polls is the delay of the service, within these limits.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,7 +59,8 @@ impl TagPolls {
             let is_busy = self.running.len() >= MAX_RUNNING
                 || self.running.contains(&query)
                 || self.asking.iter().any(|other| registry(&other.image) == registry(&query.image))
-                || query.token_stack.is_some() && self.running.iter().any(|running| running.token_stack == query.token_stack);
+                || query.token_stack.is_some()
+                    && self.running.iter().any(|running| running.token_stack == query.token_stack);
             if at > now {
                 next = Some(next.map_or(at, |next| next.min(at)));
             } else if !is_busy {

@@ -16,8 +16,8 @@ use super::{CommandContext, in_use, invalid, not_found, refuse};
 use crate::change::{Change, Value};
 use crate::index::{ingress_ports, node_addresses, service_addresses, task_addresses};
 use crate::subnet::subnets_of;
-use crate::tables::{Names, NetworkAddress, Owner, State};
 use crate::tables::records::Tabled;
+use crate::tables::{Names, NetworkAddress, Owner, State};
 
 /// Maximum number of network attachments of the containers of one node.
 const MAX_ATTACHMENTS: usize = 1000;

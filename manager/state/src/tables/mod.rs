@@ -1,10 +1,10 @@
 //! The tables and their queries. A clone of [`State`] is a snapshot: it shares memory with the original and does not
 //! change.
 
-pub(crate) mod volumes;
+pub(crate) mod containers;
 pub(crate) mod mounts;
 pub(crate) mod records;
-pub(crate) mod containers;
+pub(crate) mod volumes;
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -24,9 +24,9 @@ use crate::answered::Answered;
 use crate::groups::Groups;
 use crate::removed::RemovedNodes;
 use crate::workload::{NodeCounts, TaskTotals, Usage, Workload};
-use records::RecordTables;
 use containers::ContainerIndex;
 use mounts::MountIndex;
+use records::RecordTables;
 use volumes::VolumeIndex;
 
 /// The objects of one kind by id.

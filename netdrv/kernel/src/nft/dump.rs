@@ -6,7 +6,7 @@ use super::encode::{LIST_ELEMENT, chain_type_name, family_number, hook_number, r
 use super::{BaseChain, Chain, Data, Element, Error, Family, Result, SUBSYSTEM, Set, Socket, TableId, message};
 use crate::netlink::{self, Attributes, F_DUMP, F_REQUEST, Writer};
 
-/// `NFT_SET_TIMEOUT` and `NFT_SET_EVAL`. Earlier versions have created such sets.
+/// `NFT_SET_TIMEOUT` and `NFT_SET_EVAL`. Only for the upgrade from 1865e963, which created such sets.
 const SET_FLAGS_DYNAMIC: u32 = 0x30;
 
 /// How often a dump is repeated if the ruleset changes during it.
@@ -58,7 +58,7 @@ pub struct SetInfo {
     pub name: String,
     /// It is a map.
     pub map: bool,
-    /// Rules add its keys.
+    /// Rules add its keys. Only for the upgrade from 1865e963: later versions create no such set, and replace it.
     pub dynamic: bool,
     /// Length of its key in bytes, with padding.
     pub key_len: u32,

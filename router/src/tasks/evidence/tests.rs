@@ -8,7 +8,8 @@ type Requests<'a> = &'a [(u8, &'static str, u16, u32)];
 fn serve(service: &ServiceEvidence, seconds: u32, requests: Requests<'_>) -> Option<u16> {
     for _ in 0..seconds {
         for &(client, target, status, count) in requests {
-            let (method, target) = target.strip_prefix("POST ").map_or((Method::GET, target), |path| (Method::POST, path));
+            let (method, target) =
+                target.strip_prefix("POST ").map_or((Method::GET, target), |path| (Method::POST, path));
             let visit = Visit::new([10, 0, 0, client].into(), &method, &Uri::from_static(target));
             (0..count).for_each(|_| match status {
                 ..500 => service.add_success(visit, status),
@@ -50,7 +51,8 @@ fn a_service_fails_if_only_its_writes_do() {
     let service = ServiceEvidence::new();
     serve(&service, 5, &[page, order]);
     assert_eq!(serve(&service, 60, &[page, (2, "POST /order", 500, 5)]), None, "a stranger");
-    let mixed: Vec<_> = (2..6).flat_map(|client| [(client, "POST /login.php", 501, 1), (client, "/", 200, 2)]).collect();
+    let mixed: Vec<_> =
+        (2..6).flat_map(|client| [(client, "POST /login.php", 501, 1), (client, "/", 200, 2)]).collect();
     assert_eq!(serve(&service, 60, &[]).or(serve(&service, 60, &mixed)), None, "scanners");
     serve(&service, 65, &[page, order]);
     serve(&service, 5, &[page, broken]);

@@ -101,7 +101,9 @@ fn variations() -> Result<Vec<Variation>> {
 
 /// The bytes of a request and of its response.
 fn exchange(variations: &[Variation]) -> [Vec<u8>; 2] {
-    let texts = |part: &'static str| variations.iter().filter(move |variation| variation.part == part).map(|variation| variation.text.as_str());
+    let texts = |part: &'static str| {
+        variations.iter().filter(move |variation| variation.part == part).map(|variation| variation.text.as_str())
+    };
     let (all, last) = (|part| texts(part).collect::<String>(), |part, usual| texts(part).next_back().unwrap_or(usual));
     let target = format!("/p{}?q{}", all("path"), all("query"));
     let line = format!("{} {target} HTTP/1.1\r\nHost: a\r\n", last("method", "POST"));
@@ -209,7 +211,8 @@ async fn outcome(proxy: SocketAddr, origin: &Mutex<Origin>, variations: &[Variat
         }
     };
     let mut responses = timeout(DEADLINE, ask).await.with_context(|| format!("{proxy}: {variations:?}"))?.ok();
-    let is_refusal = |message: &Message| message.start.as_str() >= "400" && !message.headers.contains(&"x-origin: 1".to_owned());
+    let is_refusal =
+        |message: &Message| message.start.as_str() >= "400" && !message.headers.contains(&"x-origin: 1".to_owned());
     responses.take_if(|responses| responses.iter().any(is_refusal));
     // Of a proxy's own answer, only the status counts.
     let request = origin.lock().request.take();
@@ -261,7 +264,9 @@ async fn the_router_differs_from_caddy_only_as_the_reference_says() -> Result<()
     ensure!(count > all.len() / 2, "only {count} of {} variations are accepted", all.len());
     // The many variations of single bytes must not displace the others.
     let parts: BTreeSet<_> = accepted.iter().map(|variation| variation.part).collect();
-    let of_part = move |part| sample::select(accepted.iter().filter(|variation| variation.part == part).cloned().collect::<Vec<_>>());
+    let of_part = move |part| {
+        sample::select(accepted.iter().filter(|variation| variation.part == part).cloned().collect::<Vec<_>>())
+    };
     let random = collection::vec(sample::select(Vec::from_iter(parts)).prop_flat_map(of_part), 2..8);
     let mut runner = TestRunner::deterministic();
     let cases = std::iter::from_fn(|| Some(random.new_tree(&mut runner).ok()?.current()));
@@ -282,8 +287,10 @@ fn has_chunks_in_version_1_0(case: &[Variation]) -> bool {
 
 fn report(case: &[Variation], ours: &impl std::fmt::Debug, theirs: &impl std::fmt::Debug) -> String {
     let short = |text: String| text.chars().take(600).collect::<String>();
-    let case: Vec<_> =
-        case.iter().map(|variation| format!("{} {:.70}", variation.part, variation.text.escape_debug().to_string())).collect();
+    let case: Vec<_> = case
+        .iter()
+        .map(|variation| format!("{} {:.70}", variation.part, variation.text.escape_debug().to_string()))
+        .collect();
     format!("{case:?}\n  router: {}\n  Caddy:  {}", short(format!("{ours:?}")), short(format!("{theirs:?}")))
 }
 

@@ -265,5 +265,14 @@ fn a_small_commit_with_many_files_keeps_no_inodes_of_a_manager() -> Result<()> {
     shop.announce()?;
     shop.await_commit(&fitting)?;
     await_inodes()?;
+
+    // The build keeps the attempt open until its task is killed.
+    let container = shop.skep("ps --quiet --filter name=follow-shop")?.trim().to_owned();
+    shop.server.commit(&[("deploy/web/Dockerfile", "FROM busybox\nRUN sleep 1000\n")])?;
+    shop.announce()?;
+    let has_files = || shop.skep(&format!("container diff {container}")).map(|diff| diff.contains("/tmp/repository/"));
+    eventually("the files of the commit", || has_files()?.then_some(()).context("there are none"))?;
+    shop.skep(&format!("container kill {container}"))?;
+    eventually("the removal of the files", || (!has_files()?).then_some(()).context("they are still there"))?;
     cluster.down()
 }

@@ -21,9 +21,9 @@ pub(crate) mod state;
 mod stream_thread;
 pub(crate) mod streams;
 pub(crate) mod supervisor;
+pub(crate) mod tasks;
 pub(crate) mod update;
 mod volume_users;
-pub(crate) mod tasks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,6 +40,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::container::tasks::TaskChanges;
 use crate::error::{Error, Result};
 use crate::events::{Action, Event, Observer};
 use crate::network::dns::NodeDns;
@@ -49,7 +50,6 @@ use crate::volumes::Volumes;
 use crate::{names, new_id, volumes};
 use state::{ContainerEntry, ContainerInfo, RunState};
 use streams::Attachment;
-use crate::container::tasks::TaskChanges;
 
 /// Maximum number of users' containers on a node. Each container needs a supervisor, and lists have no pages.
 const MAX_CONTAINERS: usize = 10_000;

@@ -29,8 +29,8 @@ use crate::unpack::{Budgets, unpack};
 mod bundle;
 mod contents;
 
-use bundle::Bundle;
 use crate::proof::Proven;
+use bundle::Bundle;
 
 /// How often a load is repeated because existing layers were removed in the meantime.
 const ATTEMPTS: usize = 5;

@@ -10,10 +10,10 @@ use crate::error::{Error, Result};
 use crate::limits::{LimitExceeded, Limits};
 use crate::load::{Candidate, LayerBlob, Origin, Source, parse};
 use crate::manifest::{Descriptor, Index, Manifest};
+use crate::proof::{LayerDigests, Proven};
 use crate::reference::Reference;
 use crate::store::blob;
 use crate::store::{Loaded, Store};
-use crate::proof::{LayerDigests, Proven};
 
 /// The documents of an image, with its new names.
 #[derive(Clone, Debug)]

@@ -11,12 +11,12 @@ use crate::error::{Error, Result, io_at};
 use crate::load::stage_document;
 use crate::manifest::{Descriptor, Manifest, OCI_MANIFEST, layer_media_type};
 use crate::parallel::ParallelGzip;
+use crate::proof::Proven;
 use crate::reference::{Reference, by_content};
 use crate::store::blob::{self, Staged};
 use crate::store::staging::{Staging, sync_parent};
 use crate::store::{Compressed, Image, Record, Store, write_json};
 use crate::transfer::fetched::Fetched;
-use crate::proof::Proven;
 
 /// The manifest and the blobs to send.
 #[derive(Clone, Debug)]

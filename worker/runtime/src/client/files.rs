@@ -30,6 +30,12 @@ impl Runtime {
         if upper.is_dir() { Ok(upper) } else { Err(Error::NotFound(id.into())) }
     }
 
+    /// Removes `/tmp` from the writable layer of a container that has ended.
+    pub async fn remove_temporary_files(&self, id: &str) -> Result<()> {
+        let temporary = self.inner.checked_dirs(id)?.state.join("upper/tmp");
+        self.blocking(move |_| skep_tree::remove(&temporary).map_err(io_error("remove", &temporary))).await
+    }
+
     /// Opens the root directory of a container. `mounts`: with the mounts in it, which exist only while the container
     /// runs.
     pub async fn root(&self, id: &str, mounts: bool) -> Result<OwnedFd> {

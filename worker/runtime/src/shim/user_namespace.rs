@@ -13,7 +13,7 @@ use rustix::thread::{LinkNameSpaceType, capabilities, move_into_link_name_space,
 
 use super::fork::clone;
 use super::{Error, failed};
-use crate::rootfs::on_own_thread;
+use crate::rootfs::on_disposable_thread;
 use crate::spec::Ids;
 
 /// A user namespace with an id mapping.
@@ -68,7 +68,7 @@ pub(super) fn set_owner_of_new_files(uid: u32, gid: u32) -> Result<(), Error> {
 /// # Errors
 /// The thread can't be created, or the kernel refuses the ids.
 pub fn creating_as<T: Send>(uid: u32, gid: u32, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    on_own_thread("files", || {
+    on_disposable_thread("files", || {
         set_owner_of_new_files(uid, gid).map_err(|error| io::Error::other(error.to_string()))?;
         Ok(work())
     })

@@ -120,7 +120,8 @@ impl Workloads {
         workloads
     }
 
-    /// Thaws the stacks that a killed daemon of an earlier version has left frozen. Paused containers stay paused.
+    /// Only for the upgrade from 1865e963, which froze stacks: thaws those that its killed daemon has left frozen.
+    /// Paused containers stay paused.
     pub(crate) fn thaw_all(cgroups: &Cgroups, parent: &Path) {
         let mut unread = vec![parent.join(WORKLOADS)];
         while let Some(group) = unread.pop() {

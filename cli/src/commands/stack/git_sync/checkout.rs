@@ -1,5 +1,6 @@
 //! The files of a commit in the Git sync container, which is on the disk of a manager by default. They are written only
-//! if the node keeps its reserve of space and inodes, and are removed at the end of each attempt.
+//! if the node keeps its reserve of space and inodes, and are removed at the end of each attempt. If the task is
+//! killed, the node removes them with the container's `/tmp`.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Seek as _, Write as _};

@@ -51,7 +51,6 @@ pub(super) async fn run(client: &Client, stack: &str) -> Result<()> {
     tokio::select! {
         () = polls => line("Skep was upgraded, so Git sync restarts"),
         served = webhook::serve(Arc::clone(&pushed)) => served.context("the webhook server failed"),
-        // The node keeps the container of an ended task, so the files of an attempt must be removed first.
         stopped = stop_signal() => Ok(stopped?),
     }
 }

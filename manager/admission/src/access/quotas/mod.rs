@@ -36,7 +36,10 @@ pub fn name(kind: QuotaKind) -> String {
 /// The default for a restricted stack, and for all such stacks together: one token can have many stacks.
 fn defaults(state: &State, kind: QuotaKind) -> (u64, u64) {
     let of_nodes = |part: fn(Resources) -> i64| {
-        let amounts = state.nodes().filter_map(|node| node.description().resources).map(|resources| part(resources).unsigned_abs());
+        let amounts = state
+            .nodes()
+            .filter_map(|node| node.description().resources)
+            .map(|resources| part(resources).unsigned_abs());
         let all = amounts.fold(0, u64::saturating_add);
         (all / 2, all / 4 * 3)
     };
@@ -64,13 +67,7 @@ pub enum Occasion {
 }
 
 /// Refuses a change by which a stack grows beyond a quota. `by_token`: the change makes it a restricted stack.
-pub fn check(
-    before: &State,
-    after: &State,
-    stack: &str,
-    by_token: bool,
-    occasion: Occasion,
-) -> Result<(), Denial> {
+pub fn check(before: &State, after: &State, stack: &str, by_token: bool, occasion: Occasion) -> Result<(), Denial> {
     let mut kinds = KINDS.into_iter().filter(|kind| (*kind, occasion) != (QuotaKind::Bytes, Occasion::Recovery));
     kinds.try_for_each(|kind| check_kind([before, after], stack, by_token, occasion, kind))
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use skep_common::labels::{Overlap, ServiceSettings};
+use skep_domain::defaults;
+use skep_domain::nodes::is_lost;
+use skep_domain::services::jobs::MAX_RUNNING;
 use skep_proto::id::{StackGrantsId, StackId, TaskId};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Annotations, FailureAction, ObjectKind, QuotaKind, Service, ServiceSpec, TaskSpec};
 use skep_state::State;
-use skep_domain::services::jobs::MAX_RUNNING;
-use skep_domain::nodes::is_lost;
-use skep_domain::defaults;
 
 use crate::access::claims::volume_names;
 use crate::access::owners::possible_specs;
@@ -102,7 +102,9 @@ fn of_service(state: &State, kind: QuotaKind, service: &Service) -> Share {
             state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal() && !is_lost(state, task))
         {
             // A prepared successor runs nothing, and its predecessor counts for the slot.
-            if task.is_prepared() && state.task(TaskId::new(&task.replaces().task_id)).is_some_and(|old| old.in_service()) {
+            if task.is_prepared()
+                && state.task(TaskId::new(&task.replaces().task_id)).is_some_and(|old| old.in_service())
+            {
                 continue;
             }
             let taken = state.spec_of(task).map_or(0, |own| of_task(state, kind, spec.annotations(), &own));

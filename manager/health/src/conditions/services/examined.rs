@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_common::labels::Period;
-use skep_proto::time::{UnixTime, duration};
-use skep_proto::v1::{ConditionKind, ConditionSubject, FailedCheck, JobRunState, Service, ServiceSpec, Task, service_spec};
-use skep_state::State;
+use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::counts::TaskCounts;
+use skep_domain::verification::{self, is_available};
 use skep_plan::orchestrate::handover;
-use skep_domain::rollout::{Rollout, self};
-use skep_domain::verification::{is_available, self};
+use skep_proto::time::{UnixTime, duration};
+use skep_proto::v1::{
+    ConditionKind, ConditionSubject, FailedCheck, JobRunState, Service, ServiceSpec, Task, service_spec,
+};
+use skep_state::State;
 
 use crate::conditions::failures;
 use crate::conditions::finding::{Finding, FindingId, explained};
@@ -107,7 +109,8 @@ impl ExaminedService<'_> {
     /// A rollout that runs, with a new task that it waits for because it has a failed check.
     fn updating(&self, predicate: &str) -> Finding {
         let mut tasks = self.state.tasks_of_service(self.service.id());
-        let Some(task) = tasks.find(|task| task.in_service() && !verification::serves(task) && task.has_failed_check()) else {
+        let Some(task) = tasks.find(|task| task.in_service() && !verification::serves(task) && task.has_failed_check())
+        else {
             return self.finding(ConditionKind::Updating, predicate).notice();
         };
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
@@ -122,7 +125,10 @@ impl ExaminedService<'_> {
             return "rollback".to_owned();
         }
         let good = self.service.history.iter().find(|revision| revision.spec.as_ref().is_some_and(has_worked));
-        good.map_or_else(|| "history".to_owned(), |revision| format!("rollback --to {}", self.service.revision_name(revision)))
+        good.map_or_else(
+            || "history".to_owned(),
+            |revision| format!("rollback --to {}", self.service.revision_name(revision)),
+        )
     }
 
     /// The error of the newest task that has failed after a moment; empty if there is none.
@@ -160,10 +166,12 @@ impl ExaminedService<'_> {
         let runs = self.service.runs();
         let run = runs.running().last()?;
         let in_state = |state| runs.runs.iter().filter(move |other| other.state() == state);
-        let skipped = in_state(JobRunState::Skipped).filter(|other| other.due_ns != 0 && other.started_ns > run.started_ns);
+        let skipped =
+            in_state(JobRunState::Skipped).filter(|other| other.due_ns != 0 && other.started_ns > run.started_ns);
         let skipped: u64 = skipped.map(|other| other.count).sum();
-        let longest =
-            in_state(JobRunState::Succeeded).map(|other| duration(other.ended_ns.saturating_sub(other.started_ns))).max();
+        let longest = in_state(JobRunState::Succeeded)
+            .map(|other| duration(other.ended_ns.saturating_sub(other.started_ns)))
+            .max();
         let started_at = UnixTime::from_ns(run.started_ns);
         let age = self.now.since(started_at);
         if skipped == 0 || age <= longest.unwrap_or_default() * 2 {
@@ -185,7 +193,8 @@ impl ExaminedService<'_> {
             return None;
         }
         let mut tasks = self.state.tasks_of_service(self.service.id());
-        let task = tasks.find(|task| is_available(self.state, task) && task.reported_failed_check() != FailedCheck::None)?;
+        let task =
+            tasks.find(|task| is_available(self.state, task) && task.reported_failed_check() != FailedCheck::None)?;
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
         let predicate = explained(&format!("may lose requests: {name} on {node} is unhealthy"), &task.status().error);
         let mut tasks = self.state.tasks_of_service(self.service.id()).filter(|task| is_available(self.state, task));
@@ -199,7 +208,8 @@ impl ExaminedService<'_> {
         let mut tasks = self.state.tasks_of_service(self.service.id());
         let task = tasks.find(|task| is_available(self.state, task) && task.node_id == node.as_str())?;
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
-        let found = self.finding(ConditionKind::AtRisk, &format!("lost its data: {name} is running on {node} without its volume"));
+        let found = self
+            .finding(ConditionKind::AtRisk, &format!("lost its data: {name} is running on {node} without its volume"));
         Some(found.critical().caused_by(Some(*cause)))
     }
 
@@ -218,8 +228,7 @@ impl ExaminedService<'_> {
 
     pub(super) fn danger(&self, task: &Task, danger: &Danger) -> Option<Finding> {
         let spec = self.state.spec_of(task)?;
-        let place =
-            format!("{} runs on {}", task_name(self.state, self.service, task), node_name(self.state, task));
+        let place = format!("{} runs on {}", task_name(self.state, self.service, task), node_name(self.state, task));
         let mut written = spec.container().volumes_of_node().filter(|mount| !mount.read_only);
         let (effect, is_critical) = match danger {
             Danger::Volume(name) if written.any(|mount| mount.source == *name) => ("can't write its data", true),

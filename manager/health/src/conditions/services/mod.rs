@@ -6,16 +6,16 @@ mod tasks;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use skep_domain::nodes::is_lost;
+use skep_domain::services::counts::count_tasks;
+use skep_domain::services::listed_services;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, Service};
 use skep_state::State;
-use skep_domain::services::counts::count_tasks;
-use skep_domain::services::listed_services;
-use skep_domain::nodes::is_lost;
 
 use super::finding::{Finding, Findings};
 use super::nodes::NodeCauses;
-use super::subjects::{node_name, self};
+use super::subjects::{self, node_name};
 use super::volumes::VolumeCauses;
 use examined::ExaminedService;
 
@@ -62,8 +62,7 @@ fn slow_removal(state: &State, now: UnixTime, service: &Service) -> Option<Findi
     let mut tasks =
         state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal() && !is_lost(state, task));
     let task = tasks.find(|task| task.deregistered_version != 0 && now.since(task.deregistered_at()) > USUAL_STOP)?;
-    let message =
-        format!("{} was removed, but a task is still running on {}", service.name(), node_name(state, task));
+    let message = format!("{} was removed, but a task is still running on {}", service.name(), node_name(state, task));
     let found =
         Finding::new(&subjects::service(service), ConditionKind::Removing, message).since(task.deregistered_at());
     Some(found.hint(format!("wait for its stop grace period, or as an administrator: skep kill {}", task.name)))

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_common::phrases::NON_ZERO_EXIT;
+use skep_domain::constraint::Class;
+use skep_domain::nodes::{is_lost, node_problem};
+use skep_domain::rollout::Rollout;
+use skep_domain::round::slot_key::SlotKey;
+use skep_domain::services::slots::is_live;
+use skep_domain::verification::{is_available, shown_state};
+use skep_plan::orchestrate::restart::{SHORT_RUN, delay_if_allowed, run_time};
+use skep_plan::progress::long_delay;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, RestartCondition, Task, TaskState};
-use skep_plan::orchestrate::restart::{SHORT_RUN, delay_if_allowed, run_time};
-use skep_domain::services::slots::is_live;
-use skep_domain::round::slot_key::SlotKey;
-use skep_domain::constraint::Class;
-use skep_domain::rollout::Rollout;
-use skep_plan::progress::long_delay;
-use skep_domain::verification::{is_available, shown_state};
-use skep_domain::nodes::{is_lost, node_problem};
 
 use super::examined::ExaminedService;
 use crate::conditions::finding::{Finding, FindingId, explained};
@@ -256,7 +256,8 @@ impl ExaminedService<'_> {
             return None;
         }
         let Some((slot, task)) = worst else { return Some(self.starting("").hint(self.command("ps"))) };
-        let (name, delay) = (self.name_of(task), long_delay(task).map(|delay| format!(" ({delay})")).unwrap_or_default());
+        let (name, delay) =
+            (self.name_of(task), long_delay(task).map(|delay| format!(" ({delay})")).unwrap_or_default());
         let progress = match task.node_id() {
             Some(_) => format!("{name} is {} on {}{delay}", shown_state(task).word(), node_name(self.state, task)),
             None => format!("{name} is {}{delay}", shown_state(task).word()),

@@ -29,8 +29,8 @@ use skep_proto::id::{ServiceId, StackId, StackSourceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::source_change::Kind;
 use skep_proto::v1::{
-    Action, DeploymentResult, SourceAccess, SourceAccessRequest, SourceAttempt, SourceChange, SourceChangeResponse, SourcePoll, SourceRefusal, Stack,
-    StackDeployment, StackSource,
+    Action, DeploymentResult, SourceAccess, SourceAccessRequest, SourceAttempt, SourceChange, SourceChangeResponse,
+    SourcePoll, SourceRefusal, Stack, StackDeployment, StackSource,
 };
 use skep_state::State;
 

@@ -47,7 +47,11 @@ pub(super) fn check(stack: &str, settings: &SourceSettings) -> Result<(), Error>
     let is_inside = |path: &String| !path.starts_with('/') && path.split('/').all(|part| part != "..");
     let checks = [
         (settings.encoded_len() <= MAX_BYTES, "the settings are too long", "use at most 4 kB"),
-        (!server.contains('@'), "the URL contains credentials, which all viewers would see", "use --credentials SECRET"),
+        (
+            !server.contains('@'),
+            "the URL contains credentials, which all viewers would see",
+            "use --credentials SECRET",
+        ),
         (
             !server.is_empty() && is_plain(location, "?#"),
             "invalid repository URL",

@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::container::state::ContainerEntry;
 use crate::container::supervisor::requests::RequestOptions;
 use crate::container::supervisor::steps::Steps;
+use crate::container::tasks::{AssignedTask, RequiredPorts, TaskContainer, TaskSteps};
 use crate::container::{SIGKILL, spec};
 use crate::error::{Error, Result};
 use crate::events::{Action, Event, Observer};
-use crate::container::tasks::{AssignedTask, RequiredPorts, TaskContainer, TaskSteps};
 
 /// Timeout of a command that changes something. Longer than the timeouts inside of a step.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(300);

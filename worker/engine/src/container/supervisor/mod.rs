@@ -25,8 +25,8 @@ use crate::container::state::{ContainerEntry, ContainerLock};
 use crate::container::supervisor::executor::Executor;
 use crate::container::supervisor::requests::{RequestOptions, UserRequest};
 use crate::container::supervisor::steps::{NodeSteps, Steps};
-use crate::error::{Error, Result};
 use crate::container::tasks::{AssignedTask, ManagerLink, TaskSteps};
+use crate::error::{Error, Result};
 
 /// The pauses before a failed command is repeated.
 pub(crate) const RETRY: ExponentialBuilder =

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_common::error_chain;
+use skep_common::labels::PROGRAM;
 use skep_lifecycle::{AfterRun, Exit, Facts, Health, Phase, Process};
 use skep_proto::time::{timestamp_ns, unix_ns};
 use skep_proto::v1::LocalNetworkMode;
@@ -13,9 +14,9 @@ use tokio::sync::watch;
 use crate::container::Containers;
 use crate::container::state::ContainerEntry;
 use crate::container::streams;
+use crate::container::tasks::AssignedTask;
 use crate::error::{Error, Result};
 use crate::events::{NetworkAction, emit_volume_events};
-use crate::container::tasks::AssignedTask;
 
 /// How long attached clients may take to read the rest of the output before a container is removed automatically.
 const READER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,6 +88,16 @@ impl NodeSteps {
     fn ended(&self, entry: &ContainerEntry, exit: Result<skep_runtime::Exit, skep_runtime::Error>) -> Exit {
         self.0.release_after_exit(entry);
         exit.map_or_else(|error| lost_exit(&error), exit_of)
+    }
+
+    /// Removes the temporary files of an ended task that has run Skep's binary. Its container stays in the task
+    /// history, and a Git sync task that is killed can't remove the files of its commit.
+    pub(crate) async fn remove_temporary_files(&self, entry: &ContainerEntry) {
+        let record = entry.record();
+        let has_binary = entry.owner.is_task() && record.spec.as_ref().is_some_and(|spec| PROGRAM.read(&spec.labels));
+        if has_binary && let Err(error) = self.0.0.runtime.remove_temporary_files(&record.id).await {
+            tracing::warn!(container.id = record.id, %error, "the temporary files of the task can't be removed");
+        }
     }
 
     /// Finds the process of a container whose shim did not answer when the daemon started.
@@ -240,6 +251,7 @@ impl Steps for NodeSteps {
             run_state.is_paused = false;
             run_state.start_pending = after == AfterRun::Start;
         });
+        self.remove_temporary_files(entry).await;
     }
 
     fn emit_attachment_events(&self, entry: &ContainerEntry, has_started: bool) {

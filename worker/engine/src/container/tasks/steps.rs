@@ -133,6 +133,9 @@ impl TaskSteps for NodeSteps {
                 facts.sandbox = Sandbox::Attached;
             }
         }
+        if facts.exit().is_some() {
+            self.remove_temporary_files(entry).await;
+        }
         // Without its namespace, the machine has restarted, and shims also store the exits that its shutdown causes.
         if let Some(exit) = facts.exit().filter(|_| !facts.sandbox.is_open()) {
             facts.container = Container::Exited(task.container.after_interruption(exit.clone()));

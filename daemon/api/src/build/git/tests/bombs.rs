@@ -35,6 +35,10 @@ impl PackWriter {
 
     /// Adds a delta whose result has `size` bytes: copies of the start of the base, and one byte that makes it unique.
     fn delta(&mut self, base: usize, base_size: usize, size: usize) -> usize {
+        self.delta_with(Header::OfsDelta { base_distance: (self.entries.len() - base) as u64 }, base_size, size)
+    }
+
+    fn delta_with(&mut self, header: Header, base_size: usize, size: usize) -> usize {
         let mut data = Vec::new();
         for mut number in [base_size + 1, size + 1] {
             while number >= 0x80 {
@@ -45,7 +49,7 @@ impl PackWriter {
         }
         // The instruction without arguments copies 64 KiB.
         data.extend(std::iter::repeat_n(0x80, size >> 16).chain([1, self.count as u8]));
-        self.add(Header::OfsDelta { base_distance: (self.entries.len() - base) as u64 }, &data)
+        self.add(header, &data)
     }
 
     /// Adds a commit with one entry. Returns its id and the pack.
@@ -76,6 +80,21 @@ fn tree_of_deltas() -> (ObjectId, Vec<u8>) {
             pack.delta(base, 4 * MIB, 0);
             base = pack.delta(base, 4 * MIB, 4 * MIB);
         }
+    })
+}
+
+/// A chain of `length` deltas of `size` bytes, whose base comes just before its last delta. So that delta is the first
+/// one that can be applied.
+fn late_chain(length: usize, size: usize) -> (ObjectId, Vec<u8>) {
+    zeros(MIB, |pack| {
+        let content = [vec![0; MIB], vec![length as u8]].concat();
+        let base_id = gix::objs::compute_hash(HASH, gix::objs::Kind::Blob, &content).unwrap();
+        let mut last = pack.delta_with(Header::RefDelta { base_id }, MIB, size);
+        for _ in 2..length {
+            last = pack.delta(last, size, size);
+        }
+        pack.delta(0, MIB, MIB);
+        pack.delta(last, size, size);
     })
 }
 
@@ -213,6 +232,19 @@ async fn a_commit_that_is_too_large_is_refused_before_a_file_is_written() {
         assert!(error.contains(expected), "{expected}: {error}");
         assert_eq!([to, scratch].map(|left| fs::read_dir(left.path()).unwrap().count()), [0, 0], "{expected}");
     }
+}
+
+#[tokio::test]
+async fn a_chain_of_deltas_that_takes_long_is_refused_before_it_is_applied() {
+    for (length, size, expected) in [
+        (4000, 60 * MIB, "a chain of its deltas has more than 4 GiB"),
+        (20_000, 60 * MIB, "a chain of more than 4095 deltas"),
+    ] {
+        let error = fetch_with(&serve_pack(late_chain(length, size)), None).await.unwrap_err();
+        assert!(error.contains(expected), "{length}: {error}");
+    }
+    // The depth of `git gc --aggressive` in older versions.
+    fetch_with(&serve_pack(late_chain(250, 64 << 10)), None).await.unwrap();
 }
 
 /// If this test fails, `gix` may be able to replace the index of [`Pack`].

@@ -4,14 +4,14 @@
 
 use std::time::Duration;
 
+use skep_admission::validate::{self, Error};
+use skep_domain::round::draft::Draft;
+use skep_domain::services;
+use skep_domain::services::jobs::runs_once;
 use skep_proto::id::{StackId, StackRevisionId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Annotations, Config, ConfigSpec, Meta, Secret, SecretSpec, Service, ServiceSpec};
 use skep_state::{Baseline, State};
-use skep_domain::round::draft::Draft;
-use skep_domain::services::jobs::runs_once;
-use skep_admission::validate::{Error, self};
-use skep_domain::services;
 
 macro_rules! versions {
     ($($replace:ident, $restore:ident, $object:ident, $spec:ident, $references:ident, $id:ident, $name:ident, $word:literal;)*) => {$(
@@ -104,8 +104,9 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
     }
     let (view, before) = (draft.state.clone(), draft.activity());
     let difference = dirty.last.take().map(|last| last.until(&view));
-    let of_objects =
-        difference.as_ref().is_none_or(|difference| !difference.services.is_empty() || !difference.stacks.is_empty() || difference.has_files());
+    let of_objects = difference.as_ref().is_none_or(|difference| {
+        !difference.services.is_empty() || !difference.stacks.is_empty() || difference.has_files()
+    });
     let of_tasks = difference.is_some_and(|difference| difference.has_tasks());
     let fate = |draft: &mut Draft<'_>, annotations: &Annotations, id: &str, meta: &Meta, is_used: &dyn Fn() -> bool| {
         if !(of_objects || of_tasks) {
@@ -160,5 +161,6 @@ pub const STAGING_TIME: Duration = Duration::from_secs(120);
 /// Whether a service is a job that only the deployments of its stack start. A new secret or config must not: after a
 /// rollback, the job is an old migration.
 pub fn runs_with_deployments(state: &State, service: &Service) -> bool {
-    runs_once(service.spec()) && services::stack_of(service).is_some_and(|stack| state.stack(StackId::new(stack)).is_some())
+    runs_once(service.spec())
+        && services::stack_of(service).is_some_and(|stack| state.stack(StackId::new(stack)).is_some())
 }
