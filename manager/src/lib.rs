@@ -25,8 +25,8 @@
 //! 2. `manager/src/notifications/` sends the oldest message of each target, and stores the result. Without a quorum,
 //!    one manager does the same in its memory (`manager/src/notifications/outage.rs`).
 //! 3. Every ten seconds, the leader's daemon reads the history of all nodes (`daemon/src/autoscaling.rs`), and
-//!    `manager/domain/src/autoscaling.rs` changes the number of replicas in a service's specification. Requests keep that
-//!    number (`manager/admission/src/validate/scaling.rs`).
+//!    `manager/domain/src/autoscaling.rs` changes the number of replicas in a service's specification. Requests keep
+//!    that number (`manager/admission/src/validate/scaling.rs`).
 #![forbid(unsafe_code)]
 
 pub mod backup;

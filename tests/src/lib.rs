@@ -435,6 +435,17 @@ pub fn client(name: &str) -> Option<PathBuf> {
     found
 }
 
+/// Whether the kernel has btrfs. If not, the calling test is reported as `UNTESTED`.
+pub fn has_btrfs() -> Result<bool> {
+    let has_module =
+        || std::process::Command::new("modprobe").args(["-n", "btrfs"]).status().is_ok_and(|status| status.success());
+    if !std::fs::exists("/sys/fs/btrfs")? && !has_module() {
+        eprintln!("UNTESTED: btrfs, which standby copies need");
+        return Ok(false);
+    }
+    Ok(true)
+}
+
 /// Says for a benchmark which version was measured, and on which machine.
 pub fn origin_of_results() -> Result<String> {
     let mut git = Command::new("git");

@@ -21,9 +21,9 @@
 //!    that last got this name on any manager counts (`manager/plan/src/images/names.rs`), else the registry's, else the
 //!    one that a service already uses under that name. The digest becomes part of the specification.
 //! 2. A node that gets a task and lacks the image asks its manager where it is (`worker/src/images/mod.rs`).
-//! 3. The leader remembers which nodes have an image (`manager/src/dispatch/images/locator.rs`). If it knows none, all nodes are
-//!    asked. If none has the image, one of those that need it fetches it from the registry, and the others copy it
-//!    meanwhile. Receivers form chains (`manager/src/dispatch/images/chains.rs`): each passes on what it has.
+//! 3. The leader remembers which nodes have an image (`manager/src/dispatch/images/locator.rs`). If it knows none, all
+//!    nodes are asked. If none has the image, one of those that need it fetches it from the registry, and the others
+//!    copy it meanwhile. Receivers form chains (`manager/src/dispatch/images/chains.rs`): each passes on what it has.
 //! 4. The node gets the documents and layers from another node (`daemon/src/servers/image.rs`), which asks a manager
 //!    whether the first one has a task with the image. The first document must have the requested digest, and each
 //!    document contains the digest of the next one, so a node can't send a different image.

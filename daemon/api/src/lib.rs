@@ -13,10 +13,11 @@
 //!    the request goes on with its id (`daemon/api/src/access/limited.rs`).
 //! 3. Each call of a handler to the cluster API carries the rights. Answers are filtered by their type
 //!    (`manager/admission/src/access/visible.rs`).
-//! 4. The leader checks the objects of a command just before it proposes them (`manager/admission/src/access/actions.rs`),
-//!    against the allow-list (`manager/admission/src/access/fields.rs`). A deployment keeps its author's rights, and each
-//!    step is checked when it is taken. `manager/admission/src/access/admission.rs` adds the quotas, and marks the stack as
-//!    restricted. Nodes get that mark with its tasks.
+//! 4. The leader checks the objects of a command just before it proposes them
+//!    (`manager/admission/src/access/actions.rs`), against the allow-list (`manager/admission/src/access/fields.rs`). A
+//!    deployment keeps its author's rights, and each step is checked when it is taken.
+//!    `manager/admission/src/access/admission.rs` adds the quotas, and marks the stack as restricted. Nodes get that
+//!    mark with its tasks.
 //! 5. The manager adds an entry to the replicated audit log (`daemon/api/src/access/audit.rs`).
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! On the leader, makes the backups that [`skep_domain::volumes::swarm_backups`] names as due, and stores their results.
+//! On the leader, makes the backups that [`skep_domain::volumes::swarm_backups`] names as due, and stores their
+//! results.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;

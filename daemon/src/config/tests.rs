@@ -17,6 +17,15 @@ fn flags_take_precedence_over_the_file_and_the_file_over_defaults() -> Result<()
     Ok(())
 }
 
+const FORMER_KEY: &str = "floating-address-hook";
+
+#[test]
+fn the_former_key_of_the_floating_ip_hook_is_accepted() -> Result<(), toml::de::Error> {
+    let parse = |key: &str| toml::from_str::<File>(&format!("{key} = \"/usr/local/bin/hook\""));
+    assert_eq!(parse(FORMER_KEY)?, parse("floating-ip-hook")?);
+    Ok(())
+}
+
 #[test]
 fn the_example_file_contains_every_setting_with_its_default() -> Result<(), Box<dyn std::error::Error>> {
     let text = include_str!("../../../docs/skep.toml");
@@ -34,7 +43,7 @@ fn the_example_file_contains_every_setting_with_its_default() -> Result<(), Box<
     let Err(error) = error else { return Err("an unknown key is accepted".into()) };
     let known: Vec<&str> = error.split('`').skip(3).step_by(2).collect();
     assert!(known.len() > 10, "{error}");
-    for key in known {
+    for key in known.into_iter().filter(|key| *key != FORMER_KEY) {
         assert!(set.contains(&format!("\n{key} = ")) || set.starts_with(&format!("{key} = ")), "{key} is missing");
     }
     let (mut config, default) = (merge(&Options::default(), shown)?, merge(&Options::default(), File::default())?);

@@ -1,5 +1,6 @@
 //! Probes nodes whose heartbeats are missing: opens a TCP connection to the node, which its kernel answers even if the
-//! daemon hangs. Runs on the leader. The planner decides from the results whether a node is down (`skep_domain::nodes`).
+//! daemon hangs. Runs on the leader. The planner decides from the results whether a node is down
+//! (`skep_domain::nodes`).
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

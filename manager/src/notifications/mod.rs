@@ -1,5 +1,5 @@
-//! The leader's loops for notifications. [`skep_health::notifications`] decides what targets get; this module stores and
-//! sends it.
+//! The leader's loops for notifications. [`skep_health::notifications`] decides what targets get; this module stores
+//! and sends it.
 //!
 //! A message leaves the outbox after its target has accepted it. If the leader fails in between, the next one sends it
 //! again, with the same id.

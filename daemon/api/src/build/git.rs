@@ -28,7 +28,7 @@ use http::HttpBackend;
 pub(crate) use http::Login;
 use pack::{HASH, Pack};
 use remote::Remote;
-use target::{Archive, Directory, Target};
+use target::{Archive, CheckoutTarget, Directory};
 pub(crate) use tree::Size;
 use tree::{MAX_LIST, Tree};
 
@@ -138,7 +138,7 @@ impl Fetch {
     }
 
     /// `pack`: the temporary file for each pack.
-    fn all(&self, pack: &Path, target: &mut dyn Target) -> Result<String, Error> {
+    fn all(&self, pack: &Path, target: &mut dyn CheckoutTarget) -> Result<String, Error> {
         let mut total = Size::default();
         let mut one = |repository: &Repository, prefix: &Path| {
             let written = self.one(repository, prefix, pack, &mut *target, &mut total);
@@ -162,7 +162,7 @@ impl Fetch {
         repository: &Repository,
         prefix: &Path,
         pack_path: &Path,
-        target: &mut dyn Target,
+        target: &mut dyn CheckoutTarget,
         total: &mut Size,
     ) -> io::Result<(ObjectId, Vec<Submodule>)> {
         let (before, limit) = (*total, self.access.max_size);
@@ -218,7 +218,7 @@ fn find_directory(pack: &Pack, root: ObjectId, directory: &str) -> io::Result<Ob
 }
 
 /// Returns the paths and commits of the tree's submodules.
-fn write_tree(tree: &Tree<'_>, target: &mut dyn Target) -> io::Result<Vec<(PathBuf, ObjectId)>> {
+fn write_tree(tree: &Tree<'_>, target: &mut dyn CheckoutTarget) -> io::Result<Vec<(PathBuf, ObjectId)>> {
     let mut commits = Vec::new();
     tree.walk(|entry| {
         target.add(tree.pack, &entry)?;

@@ -1,4 +1,5 @@
-//! What all resources share: connections, the form of a route, API versions, parameters, filters, bodies and their limits.
+//! What all resources share: connections, the form of a route, API versions, parameters, filters, bodies and their
+//! limits.
 
 pub(crate) mod body;
 pub(crate) mod caller;

@@ -24,8 +24,8 @@ const FILE_MODE: u32 = 0o444;
 
 /// Whether a change of a service replaces its tasks; for a job, whether it runs again.
 ///
-/// A change of the placement replaces only the tasks on nodes that it excludes. [`crate::services::target::tasks_to_replace`] counts
-/// those too.
+/// A change of the placement replaces only the tasks on nodes that it excludes.
+/// [`crate::services::target::tasks_to_replace`] counts those too.
 ///
 /// ```
 /// use skep_domain::services::canonical::replaces_tasks;

@@ -19,9 +19,9 @@
 //! 4. The node gets a claim for the volume (`manager/domain/src/volumes/claims.rs`). It keeps the volume from prunes,
 //!    applies its plan for backups, and creates no empty directory in the place of lost data
 //!    (`worker/engine/src/volumes/swarm.rs`).
-//! 5. The object ends when the node reports that a user has removed the volume (`manager/domain/src/volumes/upkeep.rs`).
-//!    If it is gone without that, it is missing, and tasks wait. So they do if the data version of the node's copy
-//!    shows other or older data (`manager/domain/src/volumes/data_versions.rs`).
+//! 5. The object ends when the node reports that a user has removed the volume
+//!    (`manager/domain/src/volumes/upkeep.rs`). If it is gone without that, it is missing, and tasks wait. So they do
+//!    if the data version of the node's copy shows other or older data (`manager/domain/src/volumes/data_versions.rs`).
 
 mod affinity;
 mod affinity_inputs;

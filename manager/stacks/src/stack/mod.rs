@@ -19,12 +19,12 @@
 //!    validates the request, and what differs afterwards is the plan. One command stores the revision; parts that
 //!    exceed a log entry go first (`manager/stacks/src/stack/request.rs`).
 //! 3. After each round of the planner, the leader takes the steps that are due (`manager/stacks/src/stack/deploy.rs`),
-//!    with the same functions (`manager/stacks/src/stack/apply.rs`). The command that takes a step also records it in the
-//!    stack, so a new leader continues, and a change by a user is noticed. A step waits for a job that it would
-//!    interrupt (`manager/stacks/src/stack/jobs.rs`). A new task counts as working only up to the last heartbeats of the
-//!    nodes.
-//! 4. Each service gets a verdict within a limited time (`manager/stacks/src/stack/verdict.rs`). The command that records
-//!    a failure also stores the rollback: a revision with the content of the last good one
+//!    with the same functions (`manager/stacks/src/stack/apply.rs`). The command that takes a step also records it in
+//!    the stack, so a new leader continues, and a change by a user is noticed. A step waits for a job that it would
+//!    interrupt (`manager/stacks/src/stack/jobs.rs`). A new task counts as working only up to the last heartbeats of
+//!    the nodes.
+//! 4. Each service gets a verdict within a limited time (`manager/stacks/src/stack/verdict.rs`). The command that
+//!    records a failure also stores the rollback: a revision with the content of the last good one
 //!    (`manager/stacks/src/stack/history.rs`).
 //! 5. A failure in the next five minutes still counts against the revision (`manager/stacks/src/stack/monitoring.rs`).
 //! 6. The client polls the stack and prints its result (`cli/src/commands/stack/watch.rs`).

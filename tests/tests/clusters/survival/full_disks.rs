@@ -70,6 +70,9 @@ fn an_administrator_removes_the_task_that_keeps_the_disks_of_all_managers_full()
 
 #[test]
 fn an_administrator_removes_the_task_that_keeps_the_metadata_of_btrfs_full() -> Result<()> {
+    if !skep_tests::has_btrfs()? {
+        return Ok(());
+    }
     let cluster = Cluster::on_file_system("fullbtrfs", 1, FileSystem::Btrfs, DISK)?;
     let skep = |line: &str| cluster.skep("n1", &line.split(' ').collect::<Vec<_>>());
     let can_create_file = || -> Result<bool> {

@@ -28,7 +28,7 @@ use crate::log_files::LogFiles;
 use crate::state::{Dirs, EXIT};
 use cursor::Selection;
 pub use pattern::{Error as PatternError, LinePattern};
-use step::{Position, Step};
+use step::{Position, StepOutput};
 
 /// Why a search ends whose step has exceeded its budget.
 const TOO_SLOW: &str = "the search was stopped because its pattern needs too much CPU time; use fewer repetitions";
@@ -80,7 +80,7 @@ pub struct LogReader {
     /// `None`: the log is not open, or `thread` has the position.
     position: Option<Position>,
     /// The step that is under way. It outlives a call of `next` that is dropped, and ends with the reader.
-    thread: JoinSet<io::Result<Step>>,
+    thread: JoinSet<io::Result<StepOutput>>,
     queue: VecDeque<LogLine>,
     watch: Option<AsyncFd<OwnedFd>>,
     /// The search has exceeded its budget, and only waits for the end of the container.
@@ -229,13 +229,13 @@ impl LogReader {
     }
 
     /// Opens the log, or goes on with a tail, a search or a compressed file.
-    async fn read_in_thread(&mut self) -> io::Result<Step> {
+    async fn read_in_thread(&mut self) -> io::Result<StepOutput> {
         if self.thread.is_empty() {
             let (files, selection) = (self.files.clone(), self.selection.clone());
             // In a task, because a reader that nobody polls must not keep a turn.
             self.thread.spawn(step::take(self.position.take(), files, selection, self.account.clone()));
         }
-        self.thread.join_next().await.unwrap_or(Ok(Ok(Step::default())))?
+        self.thread.join_next().await.unwrap_or(Ok(Ok(StepOutput::default())))?
     }
 
     /// Waits for an inotify event or a timeout.

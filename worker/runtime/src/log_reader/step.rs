@@ -27,7 +27,7 @@ pub(super) enum Position {
 
 /// What a step has read.
 #[derive(Default)]
-pub(super) struct Step {
+pub(super) struct StepOutput {
     /// `None`: there is no log yet.
     pub(super) position: Option<Position>,
     pub(super) lines: Vec<LogLine>,
@@ -41,10 +41,10 @@ pub(super) async fn take(
     files: LogFiles,
     selection: Selection,
     account: String,
-) -> io::Result<Step> {
+) -> io::Result<StepOutput> {
     let is_search = selection.pattern.is_some() || files.kept.is_some();
     let step = move || match position {
-        None => Seek::new(files, selection)?.map_or(Ok(Step::default()), |opened| seek(Box::new(opened))),
+        None => Seek::new(files, selection)?.map_or(Ok(StepOutput::default()), |opened| seek(Box::new(opened))),
         Some(Position::Seeking(seeking)) => seek(seeking),
         Some(Position::Reading(cursor)) => read(cursor),
     };
@@ -59,24 +59,24 @@ pub(super) async fn take(
     .await?
 }
 
-fn seek(mut seeking: Box<Seek>) -> io::Result<Step> {
+fn seek(mut seeking: Box<Seek>) -> io::Result<StepOutput> {
     let started = Instant::now();
     while seeking.advance()? {
         if started.elapsed() > TIME_SLICE {
-            return Ok(Step { position: Some(Position::Seeking(seeking)), lines: Vec::new(), has_more: true });
+            return Ok(StepOutput { position: Some(Position::Seeking(seeking)), lines: Vec::new(), has_more: true });
         }
     }
     let position = seeking.finish()?.map(|cursor| Position::Reading(Box::new(cursor)));
-    Ok(Step { has_more: position.is_some(), position, lines: Vec::new() })
+    Ok(StepOutput { has_more: position.is_some(), position, lines: Vec::new() })
 }
 
 /// Reads until it finds a line.
-fn read(mut cursor: Box<Cursor>) -> io::Result<Step> {
+fn read(mut cursor: Box<Cursor>) -> io::Result<StepOutput> {
     let (started, mut lines) = (Instant::now(), Vec::new());
     loop {
         let has_more = cursor.read(&mut lines)?;
         if !has_more || !lines.is_empty() || started.elapsed() > TIME_SLICE {
-            return Ok(Step { position: Some(Position::Reading(cursor)), lines, has_more });
+            return Ok(StepOutput { position: Some(Position::Reading(cursor)), lines, has_more });
         }
     }
 }

@@ -11,17 +11,17 @@ use skep_build::Incoming;
 use tar::{EntryType, Header};
 
 use super::pack::Pack;
-use super::tree::{Entry, MAX_PATH, Size};
+use super::tree::{MAX_PATH, Size, TreeEntry};
 
 /// An archive consists of blocks of this size.
 const BLOCK: usize = 512;
 
 /// Gets the entries of a commit and its submodules.
-pub(super) trait Target {
+pub(super) trait CheckoutTarget {
     /// Fails if the disk can't take that much more.
     fn require_room(&self, size: Size) -> io::Result<()>;
 
-    fn add(&mut self, pack: &Pack, entry: &Entry) -> io::Result<()>;
+    fn add(&mut self, pack: &Pack, entry: &TreeEntry) -> io::Result<()>;
 }
 
 /// Type and permissions, as in `st_mode`.
@@ -34,7 +34,7 @@ fn mode(kind: EntryKind) -> u32 {
     }
 }
 
-fn link_target(pack: &Pack, link: &Entry) -> io::Result<String> {
+fn link_target(pack: &Pack, link: &TreeEntry) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&pack.read(&link.id, Kind::Blob, MAX_PATH)?).into_owned())
 }
 
@@ -56,12 +56,12 @@ impl Directory {
     }
 }
 
-impl Target for Directory {
+impl CheckoutTarget for Directory {
     fn require_room(&self, size: Size) -> io::Result<()> {
         skep_image::check_room_for_tree(&self.root, size.entries, size.bytes)
     }
 
-    fn add(&mut self, pack: &Pack, entry: &Entry) -> io::Result<()> {
+    fn add(&mut self, pack: &Pack, entry: &TreeEntry) -> io::Result<()> {
         let link = if entry.kind == EntryKind::Link { link_target(pack, entry)? } else { String::new() };
         let (path, mode) = (entry.path.to_string_lossy().into_owned(), mode(entry.kind));
         let added = self.incoming.entry(skep_build::Entry { path, mode, modified_ns: self.modified_ns, link })?;
@@ -91,7 +91,7 @@ impl Archive {
         Ok(file)
     }
 
-    fn add_file(&mut self, pack: &Pack, entry: &Entry, mut header: Header) -> io::Result<()> {
+    fn add_file(&mut self, pack: &Pack, entry: &TreeEntry, mut header: Header) -> io::Result<()> {
         let size = pack.size(&entry.id)?;
         header.set_size(size);
         // Only the header: the builder would need a reader for the content.
@@ -106,14 +106,14 @@ impl Archive {
     }
 }
 
-impl Target for Archive {
+impl CheckoutTarget for Archive {
     fn require_room(&self, size: Size) -> io::Result<()> {
         // Each entry has a header, and the rest of its last block.
         let bytes = size.bytes.saturating_add(size.entries * 2 * BLOCK as u64);
         skep_image::check_room(self.builder.get_ref().get_ref(), bytes)
     }
 
-    fn add(&mut self, pack: &Pack, entry: &Entry) -> io::Result<()> {
+    fn add(&mut self, pack: &Pack, entry: &TreeEntry) -> io::Result<()> {
         // Others write at the same time.
         self.require_room(Size::default())?;
         let mut header = Header::new_gnu();

@@ -33,7 +33,7 @@ pub(crate) struct Size {
 }
 
 /// A file, link, directory or submodule.
-pub(super) struct Entry {
+pub(super) struct TreeEntry {
     pub(super) path: PathBuf,
     pub(super) kind: EntryKind,
     pub(super) id: ObjectId,
@@ -68,7 +68,7 @@ impl Tree<'_> {
     }
 
     /// Visits each entry, and each directory before its entries. No path occurs twice, so none leads through a link.
-    pub(super) fn walk(&self, mut visit: impl FnMut(Entry) -> io::Result<()>) -> io::Result<()> {
+    pub(super) fn walk(&self, mut visit: impl FnMut(TreeEntry) -> io::Result<()>) -> io::Result<()> {
         let (mut open, mut directory_memory) = (vec![(self.prefix.to_owned(), self.id)], 0);
         while let Some((parent, id)) = open.pop() {
             if parent.components().count() > MAX_DEPTH {
@@ -89,7 +89,7 @@ impl Tree<'_> {
                     }
                     open.push((path.clone(), id));
                 }
-                visit(Entry { path, kind, id })?;
+                visit(TreeEntry { path, kind, id })?;
             }
         }
         Ok(())

@@ -7,7 +7,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use skep_tests::Cluster;
+use skep_tests::{Cluster, has_btrfs};
 
 use databases::{POSTGRESQL, SQLITE, WrittenDatabase, build, patiently, skep};
 
@@ -27,16 +27,6 @@ enum Fault {
     Frozen,
     /// The disk fills up, and then the power fails.
     FullDisk,
-}
-
-fn has_btrfs() -> Result<bool> {
-    let has_module =
-        || std::process::Command::new("modprobe").args(["-n", "btrfs"]).status().is_ok_and(|status| status.success());
-    if !fs::exists("/sys/fs/btrfs")? && !has_module() {
-        eprintln!("UNTESTED: standby copies need btrfs");
-        return Ok(false);
-    }
-    Ok(true)
 }
 
 /// `None`: this machine has no btrfs.
