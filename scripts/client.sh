@@ -6,7 +6,7 @@
 # shellcheck source=scripts/common.sh
 . "$(dirname "$0")/common.sh"
 
-crates='-p skep -p skep-client -p skep-common -p skep-compose -p skep-model -p skep-patterns -p skep-terminal -p skep-top -p skep-web'
+crates='-p skep -p skep-cli -p skep-client -p skep-common -p skep-compose -p skep-model -p skep-patterns -p skep-terminal -p skep-top -p skep-web'
 
 # shellcheck disable=SC2086 # one word for each option
 case ${1:-} in

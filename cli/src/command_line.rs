@@ -8,19 +8,20 @@ use anyhow::Result;
 use clap::builder::ValueRange;
 use clap::error::ErrorKind;
 use clap::{ColorChoice, CommandFactory, FromArgMatches, Parser, Subcommand};
+use skep_model::binary::BinaryVersion;
 
+use crate::commands;
 #[cfg(target_os = "linux")]
 use crate::flags::daemon::DaemonFlags;
 use crate::node_flags::NodeArgs;
 use crate::ui::{help, missing, output, style};
-use crate::{commands, platform};
 
 /// Exit code for an invalid command line, the same as Docker's.
 const USAGE_ERROR: u8 = 125;
 
 /// A swarm of containers in one binary
 #[derive(Parser)]
-#[command(name = "skep", version = platform::version_text(), disable_help_subcommand = true, max_term_width = 120)]
+#[command(name = "skep", disable_help_subcommand = true, max_term_width = 120)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) node: NodeArgs,
@@ -174,13 +175,21 @@ pub(crate) enum Command {
 }
 
 /// The definition that the parser, the help, the manual pages and completion share.
-pub(crate) fn definition() -> clap::Command {
-    help::attach(allow_hyphen_values(Cli::command()))
+pub(crate) fn definition(version: &BinaryVersion) -> clap::Command {
+    help::attach(allow_hyphen_values(Cli::command().version(version_text(version))))
+}
+
+/// What `skep --version` prints after the name.
+fn version_text(version: &BinaryVersion) -> String {
+    if cfg!(target_os = "linux") { version.to_string() } else { format!("{} (client)", version.version) }
 }
 
 /// Parses the command line.
-pub(crate) fn parse<T: Into<OsString> + Clone>(args: impl IntoIterator<Item = T>) -> Result<Cli, clap::Error> {
-    let mut command = definition();
+pub(crate) fn parse<T: Into<OsString> + Clone>(
+    version: &BinaryVersion,
+    args: impl IntoIterator<Item = T>,
+) -> Result<Cli, clap::Error> {
+    let mut command = definition(version);
     let matches = command.try_get_matches_from_mut(args)?;
     Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
@@ -221,6 +230,10 @@ fn allow_hyphen_values(command: clap::Command) -> clap::Command {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse<T: Into<OsString> + Clone>(args: impl IntoIterator<Item = T>) -> Result<Cli, clap::Error> {
+        super::parse(&BinaryVersion::default(), args)
+    }
 
     #[test]
     fn an_option_value_may_start_with_a_hyphen() {
@@ -275,6 +288,6 @@ mod tests {
 
     #[test]
     fn the_command_definition_is_valid() {
-        definition().debug_assert();
+        definition(&BinaryVersion::default()).debug_assert();
     }
 }

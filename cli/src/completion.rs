@@ -11,6 +11,7 @@ use skep_client::nodes::NodeExt as _;
 use skep_client::services::ServiceSpecExt as _;
 use skep_client::{Client, Filters};
 use skep_compose::NAMESPACE_LABEL;
+use skep_model::binary::BinaryVersion;
 
 use crate::command_line;
 use crate::node_flags::NodeArgs;
@@ -40,8 +41,8 @@ enum Kind {
 
 /// If a shell has started this process to complete a word, prints the candidates and exits. Call before threads are
 /// started.
-pub(crate) fn answer_shell() {
-    CompleteEnv::with_factory(|| with_names(command_line::definition(), "")).var(VARIABLE).complete();
+pub(crate) fn answer_shell(version: &BinaryVersion) {
+    CompleteEnv::with_factory(|| with_names(command_line::definition(version), "")).var(VARIABLE).complete();
 }
 
 /// Prints the script for a shell.
@@ -120,7 +121,7 @@ mod tests {
 
     #[test]
     fn arguments_that_name_volumes_have_candidates() {
-        let skep = with_names(command_line::definition(), "");
+        let skep = with_names(command_line::definition(&BinaryVersion::default()), "");
         for (path, id) in [("run", "volume"), ("container create", "volume"), ("volume rm", "volumes")] {
             let command = path.split(' ').try_fold(&skep, Command::find_subcommand);
             let argument = command.and_then(|command| command.get_arguments().find(|argument| argument.get_id() == id));

@@ -34,7 +34,7 @@ bill_of_materials() {
     scripts/setup.sh run cargo-cyclonedx cyclonedx --format json --spec-version 1.5 --target "$target" --no-build-deps \
         --override-filename release.cdx
     # It writes a file into each crate of the workspace.
-    mv cli/release.cdx.json "$parts/crates.json"
+    mv cli/main/release.cdx.json "$parts/crates.json"
     git ls-files -z --others --exclude-standard '*/release.cdx.json' | xargs -0 rm -f
     c_libraries | while read -r name licence; do
         version=$(version_of "$name")
@@ -53,7 +53,7 @@ bill_of_materials() {
 }
 
 licences() {
-    scripts/setup.sh run cargo-about generate --locked --fail --manifest-path "$PWD/cli/Cargo.toml" --target "$target" \
+    scripts/setup.sh run cargo-about generate --locked --fail --manifest-path "$PWD/cli/main/Cargo.toml" --target "$target" \
         --config deploy/release/about.toml --format json --output-file "$parts/licences.json"
     echo "The skep binary contains the following libraries."
     c_libraries | while read -r name licence; do

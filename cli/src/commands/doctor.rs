@@ -3,8 +3,9 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
-use skep_daemon::{Finding, Severity, doctor};
+use skep_doctor::{Finding, Severity};
 
+use crate::binary::Binary;
 use crate::flags::daemon::DaemonFlags;
 use crate::ui::output::line;
 use crate::ui::style::Tone;
@@ -21,8 +22,8 @@ pub(crate) struct Args {
 }
 
 /// Prints the findings. Fails if one of them prevents the node from working.
-pub(crate) fn run(args: Args) -> Result<ExitCode> {
-    let findings = doctor::examine(&args.daemon.into())?;
+pub(crate) fn run(binary: &dyn Binary, args: Args) -> Result<ExitCode> {
+    let findings = binary.examine_machine(args.daemon)?;
     match args.format.as_deref() {
         None | Some("") => findings.iter().try_for_each(|finding| line(describe(finding)))?,
         Some("json") => findings.iter().try_for_each(|finding| line(serde_json::to_string(finding)?))?,

@@ -4,11 +4,11 @@
 pub(crate) mod access;
 pub(crate) mod container;
 pub(crate) mod context;
-#[cfg(target_os = "linux")]
-pub(crate) mod daemon;
 pub(crate) mod dashboard;
 #[cfg(target_os = "linux")]
 pub(crate) mod doctor;
+#[cfg(target_os = "linux")]
+pub(crate) mod halt;
 pub(crate) mod image;
 #[cfg(target_os = "linux")]
 pub(crate) mod lab;

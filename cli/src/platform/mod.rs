@@ -8,29 +8,10 @@ mod windows;
 use std::io;
 use std::path::Path;
 
-use skep_model::binary::BinaryVersion;
 #[cfg(unix)]
 pub(crate) use unix::*;
 #[cfg(windows)]
 pub(crate) use windows::*;
-
-/// The version of this binary.
-#[cfg(target_os = "linux")]
-pub(crate) fn version() -> BinaryVersion {
-    skep_daemon::version()
-}
-
-/// The version of this binary. A client knows no formats.
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn version() -> BinaryVersion {
-    let commit = option_env!("SKEP_COMMIT").unwrap_or_default().to_owned();
-    BinaryVersion { version: env!("CARGO_PKG_VERSION").to_owned(), commit, ..BinaryVersion::default() }
-}
-
-/// What `skep --version` prints after the name.
-pub(crate) fn version_text() -> String {
-    if cfg!(target_os = "linux") { version().to_string() } else { format!("{} (client)", version().version) }
-}
 
 /// A function that writes all changes in the file system of a directory to the disk, even if the directory is moved.
 #[cfg(target_os = "linux")]

@@ -162,12 +162,14 @@ fn with_examples(command: Command, parent: &str) -> Command {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::binary::BinaryVersion;
+
     use super::*;
     use crate::command_line::{definition, parse};
 
     #[test]
     fn each_command_is_in_one_group() {
-        let skep = definition();
+        let skep = definition(&BinaryVersion::default());
         let mut visible: Vec<&str> =
             skep.get_subcommands().filter(|c| !c.is_hide_set()).map(Command::get_name).collect();
         let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
@@ -180,7 +182,9 @@ mod tests {
     #[test]
     fn examples_are_valid_and_fit_on_a_narrow_terminal() {
         for (line, purpose) in EXAMPLES.iter().filter(|(line, _)| !line.split(' ').any(needs_linux)) {
-            let error = parse(shlex::split(line).unwrap_or_default()).err().map(|error| error.to_string());
+            let error = parse(&BinaryVersion::default(), shlex::split(line).unwrap_or_default())
+                .err()
+                .map(|error| error.to_string());
             assert_eq!(error, None, "{line}");
             assert!(line.len() <= 78 && purpose.len() <= 76, "{line}");
         }

@@ -158,28 +158,37 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("skep-compose", &["skep-model"]),
-    // The runtime for `skep shim`, which is the supervisor of one container; the tunnel, the resolver and the router
-    // for their processes.
+    // The tunnel for its process, which is a hidden command.
     (
-        "skep",
+        "skep-cli",
         &[
-            "skep-daemon",
             "skep-api",
             "skep-client",
             "skep-model",
             "skep-compose",
+            "skep-doctor",
             "skep-terminal",
             "skep-top",
             "skep-web",
-            "skep-image",
             "skep-lab",
             "skep-migrate",
             "skep-patterns",
-            "skep-runtime",
             "skep-tree",
+            "skep-tunnel",
+        ],
+    ),
+    // The runtime for `skep shim`, which is the supervisor of one container; the resolver and the router for their
+    // processes.
+    (
+        "skep",
+        &[
+            "skep-cli",
+            "skep-daemon",
+            "skep-api",
+            "skep-model",
+            "skep-runtime",
             "skep-resolver",
             "skep-router",
-            "skep-tunnel",
             "skep-proto",
         ],
     ),
@@ -278,9 +287,10 @@ mod tests {
     }
 
     #[test]
-    fn the_api_and_raft_do_not_depend_on_the_planner() {
+    fn the_api_the_command_line_and_raft_do_not_depend_on_the_planner() {
         assert!(reaches("skep-api", "skep-admission"));
         assert!(!reaches("skep-api", "skep-plan"));
+        assert!(!reaches("skep-cli", "skep-plan"));
         assert!(!reaches("skep-raft", "skep-plan"));
     }
 

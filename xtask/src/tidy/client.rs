@@ -3,9 +3,10 @@
 use crate::world::{LINUX, World};
 
 /// The crates of the client. They compile on all three systems.
-const PORTABLE: [&str; 10] = [
+const PORTABLE: [&str; 11] = [
     "skep",
     "skep-budget",
+    "skep-cli",
     "skep-client",
     "skep-common",
     "skep-compose",
@@ -40,7 +41,7 @@ mod tests {
 
     #[test]
     fn the_client_has_the_daemon_only_on_linux() {
-        let mut cli = krate("skep", "cli", &["skep-client", "skep-daemon", "tokio"]);
+        let mut cli = krate("skep", "cli/main", &["skep-client", "skep-daemon", "tokio"]);
         let (client, daemon) = (krate("skep-client", "client", &[]), krate("skep-daemon", "daemon", &[]));
         assert_eq!(check(&world(vec![cli.clone(), client.clone(), daemon.clone()], &[])).len(), 1);
         cli.linux_dependencies = vec!["skep-daemon".to_owned()];

@@ -71,10 +71,10 @@ mod tests {
             ("commands/secret.rs", "fn f() { crate::commands::task::ls() } // commands::task", 1),
             ("commands/stack/mod.rs", "use crate::commands::task;", 1),
             ("ui/logs.rs", "use crate::commands::task;", 1),
-            ("main.rs", "use crate::commands::task;", 0),
+            ("lib.rs", "use crate::commands::task;", 0),
         ] {
             let files = [(&*format!("cli/src/{path}"), text), ("cli/src/commands/task.rs", "")];
-            let wrong = check(&world(vec![krate("skep", "cli", &[])], &files));
+            let wrong = check(&world(vec![krate("skep-cli", "cli", &[])], &files));
             assert_eq!(wrong.len(), errors, "{path}: {text}: {wrong:?}");
         }
     }

@@ -21,6 +21,7 @@ use skep_migrate::swarm::{Hold, Store, request};
 use skep_migrate::takeover::Journal;
 use skep_model::swarm::JoinRequest;
 
+use crate::binary::Binary;
 use crate::ui::output::line;
 use crate::ui::prompt;
 use swarm::DockerSwarm;
@@ -80,7 +81,7 @@ pub(crate) struct Args {
 }
 
 /// Runs the command.
-pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
+pub(crate) async fn run(binary: &dyn Binary, client: &Client, args: Args) -> Result<()> {
     if let Some(names) = &args.start {
         return start::run(client, names).await;
     }
@@ -96,7 +97,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     // Images need no unlock key.
     let swarm = if args.images { None } else { read_swarm(&args, engine.as_ref())? };
     if args.check {
-        return report::print(engine.as_ref(), swarm.as_ref());
+        return report::print(binary, engine.as_ref(), swarm.as_ref());
     }
     let info = client.system().info().await.context("the daemon of Skep must run: systemctl start skep")?;
     let data_dir = PathBuf::from(info.docker_root_dir.unwrap_or_default());
@@ -118,7 +119,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     let join = manager.map(|manager| join_request(&args, swarm.as_ref(), manager)).transpose()?;
     let swarm = swarm.filter(|_| args.join.is_none() && !in_swarm);
     if let Some(swarm) = &swarm {
-        let refused: Vec<String> = swarm.refused()?.iter().map(ToString::to_string).collect();
+        let refused: Vec<String> = swarm.refused(binary)?.iter().map(ToString::to_string).collect();
         if !refused.is_empty() && !args.skip_refused {
             let message = format!("Skep does not support these objects of the swarm:\n{}", refused.join("\n"));
             let hint = "change them in Docker first, or leave them out with --skip-refused; nothing was changed";

@@ -8,6 +8,7 @@ use skep_migrate::engine::Engine;
 use skep_migrate::swarm::{Note, NoteKind, ObjectCounts};
 
 use super::swarm::DockerSwarm;
+use crate::binary::Binary;
 use crate::ui::output::line;
 
 /// Settings of Docker's engine.
@@ -16,7 +17,7 @@ const SETTINGS: &str = "/etc/docker/daemon.json";
 const DRIVERS: [&str; 3] = ["bridge", "macvlan", "ipvlan"];
 
 /// Prints the report.
-pub(super) fn print(engine: Option<&Engine>, swarm: Option<&DockerSwarm>) -> Result<()> {
+pub(super) fn print(binary: &dyn Binary, engine: Option<&Engine>, swarm: Option<&DockerSwarm>) -> Result<()> {
     let mut notes = Vec::new();
     line("CARRIES OVER")?;
     if let Some(swarm) = swarm {
@@ -24,7 +25,7 @@ pub(super) fn print(engine: Option<&Engine>, swarm: Option<&DockerSwarm>) -> Res
         line(format!("  swarm: {services} services, {networks} networks, {configs} configs, {secrets} secrets"))?;
         line("         with ids, labels, join tokens, and the labels and ids of nodes")?;
         notes.extend(swarm.import.notes.iter().cloned());
-        notes.extend(swarm.refused()?.into_iter().map(|refused| Note {
+        notes.extend(swarm.refused(binary)?.into_iter().map(|refused| Note {
             kind: NoteKind::Missing,
             object: format!("{} {}", refused.kind, refused.name),
             text: refused.reason,

@@ -6,6 +6,7 @@ use skep_client::Client;
 use skep_migrate::swarm::{Import, ObjectCounts, Store};
 use skep_model::import::ImportRequest;
 
+use crate::binary::Binary;
 use crate::ui::output::{line, note};
 
 /// The swarm of a manager, and the request that creates it in Skep.
@@ -16,8 +17,8 @@ pub(super) struct DockerSwarm {
 
 impl DockerSwarm {
     /// The objects that Skep would refuse. This needs no daemon.
-    pub(super) fn refused(&self) -> Result<Vec<Refused>> {
-        Ok(skep_daemon::review_import(serde_json::to_value(&self.import.body)?)?)
+    pub(super) fn refused(&self, binary: &dyn Binary) -> Result<Vec<Refused>> {
+        binary.review_import(&self.import.body)
     }
 
     /// Creates the swarm, with this node as its first manager.

@@ -17,6 +17,7 @@ use skep_common::Hinted;
 use skep_model::docker::{NodeSpecRoleEnum as Role, SwarmSpec};
 use skep_model::swarm::{InitRequest, JoinRequest, SwarmSettings};
 
+use crate::binary::Binary;
 use crate::installer::{self, BinaryFlags};
 use crate::ui::output::line;
 use crate::ui::prompt;
@@ -151,7 +152,7 @@ enum TokenRole {
 }
 
 /// Runs a command.
-pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
+pub(crate) async fn run(binary: &dyn Binary, client: &Client, command: Command) -> Result<()> {
     match command {
         Command::Init(args) => init(client, args).await,
         Command::Join(args) => join(client, args).await,
@@ -169,9 +170,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         }
         Command::Update(settings) => update(client, &settings).await,
         Command::Ca(args) => ca::run(client, args).await,
-        Command::Backup(args) => backup::backup(client, args).await,
+        Command::Backup(args) => backup::backup(binary, client, args).await,
         Command::Backups(command) => backups::run(client, command).await,
-        Command::Restore(args) => backup::restore(client, args).await,
+        Command::Restore(args) => backup::restore(binary, client, args).await,
         Command::Follow => backup::follow(client).await,
     }
 }

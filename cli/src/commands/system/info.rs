@@ -3,9 +3,9 @@
 use anyhow::Result;
 use serde::Serialize;
 use skep_client::{Client, rename_commands};
+use skep_model::binary::BinaryVersion;
 use skep_model::docker::{LocalNodeState, SwarmInfo};
 
-use crate::platform;
 use crate::ui::human;
 use crate::ui::output::{self, line};
 use crate::ui::style::Tone;
@@ -110,8 +110,7 @@ fn field(name: &str, value: Option<impl ToString>) -> Result<()> {
 
 /// Prints the versions of the client and the daemon. The client's version is printed even if the daemon does not
 /// respond.
-pub(crate) async fn version(client: &Client, args: FormatArgs) -> Result<()> {
-    let version = platform::version();
+pub(crate) async fn version(client: &Client, version: &BinaryVersion, args: FormatArgs) -> Result<()> {
     let own = OwnVersion {
         version: version.version.to_string(),
         git_commit: version.commit.to_string(),

@@ -2,6 +2,8 @@
 
 use anyhow::Result;
 
+use crate::binary::Binary;
+
 /// What a backup contains, without secrets.
 pub(super) struct BackupSummary {
     /// `3 nodes and 1 service`.
@@ -12,17 +14,16 @@ pub(super) struct BackupSummary {
 
 /// Fails if the backup is damaged. `None`: the CLI can't read backups.
 #[cfg(target_os = "linux")]
-pub(super) fn read(backup: &[u8]) -> Result<Option<BackupSummary>> {
-    use skep_daemon::backup::Contents;
-
+pub(super) fn read(binary: &dyn Binary, backup: &[u8]) -> Result<Option<BackupSummary>> {
+    use crate::binary::BackupContents;
     use crate::ui::human::count;
 
-    let Contents { header, swarm, nodes, services, networks, secrets, configs, .. } =
-        skep_daemon::backup::read(backup)?;
+    let BackupContents { created, created_by, version, swarm, nodes, services, networks, secrets, configs } =
+        binary.read_backup(backup)?;
     let counts = format!("{} and {}", count(nodes.len() as u64, "node"), count(services.len() as u64, "service"));
     let mut lines = vec![
         "The backup is complete.".to_owned(),
-        format!("Created:  {} by {}, Skep {}", header.created, header.created_by, header.version),
+        format!("Created:  {created} by {created_by}, Skep {version}"),
         format!("Swarm:    {swarm}"),
     ];
     let lists =
@@ -35,6 +36,6 @@ pub(super) fn read(backup: &[u8]) -> Result<Option<BackupSummary>> {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn read(_: &[u8]) -> Result<Option<BackupSummary>> {
+pub(super) fn read(_: &dyn Binary, _: &[u8]) -> Result<Option<BackupSummary>> {
     Ok(None)
 }

@@ -19,6 +19,7 @@ use skep_model::swarm::{RestoreQuery, Restored};
 
 use self::contents::BackupSummary;
 use super::flags::AddressFlags;
+use crate::binary::Binary;
 use crate::ui::bars::Bars;
 use crate::ui::output::{StandardOutput, line, note, warning};
 use crate::ui::{backups, human, prompt};
@@ -122,20 +123,20 @@ fn read_file(path: &Path) -> Result<Vec<u8>> {
 }
 
 /// Decrypts a backup, and checks it as far as the CLI can.
-fn open(file: &[u8], password: &str) -> Result<(Vec<u8>, Option<BackupSummary>)> {
+fn open(binary: &dyn Binary, file: &[u8], password: &str) -> Result<(Vec<u8>, Option<BackupSummary>)> {
     let backup = age::decrypt(file, password)?;
-    let contents = contents::read(&backup)?;
+    let contents = contents::read(binary, &backup)?;
     Ok((backup, contents))
 }
 
 /// Makes or checks a backup.
-pub(super) async fn backup(client: &Client, args: Backup) -> Result<()> {
+pub(super) async fn backup(binary: &dyn Binary, client: &Client, args: Backup) -> Result<()> {
     let to_stream = args.file == Path::new(STREAM);
     if args.check {
         require_one_stream(&args.file, &args.password)?;
         let password = args.password.read(false)?;
         let (_, contents) =
-            open(&read_file(&args.file)?, &password).with_context(|| args.file.display().to_string())?;
+            open(binary, &read_file(&args.file)?, &password).with_context(|| args.file.display().to_string())?;
         let hint = "check it on a node, or on another machine with Linux";
         let unread = Hinted::new("the password is right, but only Skep for Linux can read the content", hint);
         return contents.context(unread)?.lines.iter().try_for_each(line);
@@ -150,11 +151,11 @@ pub(super) async fn backup(client: &Client, args: Backup) -> Result<()> {
     let spinner = bars.spinner("Encrypting and checking");
     let encrypted = age::encrypt(&state, &password)?;
     let contents = if to_stream {
-        let (_, contents) = open(&encrypted, &password)?;
+        let (_, contents) = open(binary, &encrypted, &password)?;
         std::io::stdout().write_all(&encrypted).context(StandardOutput)?;
         contents
     } else {
-        write(&args.file, &encrypted, &password)?
+        write(binary, &args.file, &encrypted, &password)?
     };
     drop(spinner);
     let size = human::decimal_size(encrypted.len() as f64);
@@ -182,7 +183,7 @@ async fn download(client: &Client, bars: &Bars) -> Result<Vec<u8>> {
 }
 
 /// Replaces the file once the new content was read back and checked. Only its owner can read it.
-fn write(path: &Path, encrypted: &[u8], password: &str) -> Result<Option<BackupSummary>> {
+fn write(binary: &dyn Binary, path: &Path, encrypted: &[u8], password: &str) -> Result<Option<BackupSummary>> {
     // A link may lead to the disk for backups.
     let path = &if path.is_symlink() { link_target(path)? } else { path.to_owned() };
     if path.metadata().is_ok_and(|existing| !existing.is_file()) {
@@ -193,7 +194,8 @@ fn write(path: &Path, encrypted: &[u8], password: &str) -> Result<Option<BackupS
     let failed = || format!("{} can't be written", path.display());
     let mut file = tempfile::NamedTempFile::new_in(dir).with_context(failed)?;
     file.write_all(encrypted).and_then(|()| file.as_file().sync_all()).with_context(failed)?;
-    let (_, contents) = open(&read_file(file.path())?, password).context("the backup was not written correctly")?;
+    let (_, contents) =
+        open(binary, &read_file(file.path())?, password).context("the backup was not written correctly")?;
     file.persist(path).with_context(failed)?;
     skep_common::file::sync_directory(dir).with_context(failed)?;
     Ok(contents)
@@ -204,7 +206,7 @@ fn link_target(link: &Path) -> Result<PathBuf> {
 }
 
 /// Makes a swarm from a backup.
-pub(super) async fn restore(client: &Client, args: Restore) -> Result<()> {
+pub(super) async fn restore(binary: &dyn Binary, client: &Client, args: Restore) -> Result<()> {
     require_one_stream(&args.file, &args.password)?;
     // Check the node's state before the user has to type a password.
     if client.swarm().membership().await?.is_member() {
@@ -225,7 +227,7 @@ pub(super) async fn restore(client: &Client, args: Restore) -> Result<()> {
     let target = args.file.display().to_string();
     if !target.starts_with("s3://") && !target.ends_with('/') && !args.file.is_dir() {
         ensure!(args.snapshot.is_none(), "{target} is a file, and has no snapshots");
-        let (backup, _) = open(&read_file(&args.file)?, &args.password.read(false)?).context(target)?;
+        let (backup, _) = open(binary, &read_file(&args.file)?, &args.password.read(false)?).context(target)?;
         return show_restored(&client.swarm().restore(&query, backup).await?);
     }
     let secrets = backups::secrets(&target, args.password.password_file.as_deref(), false)?;

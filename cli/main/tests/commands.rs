@@ -3,7 +3,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-#[path = "../../daemon/api/tests/api/api_fake/mod.rs"]
+#[path = "../../../daemon/api/tests/api/api_fake/mod.rs"]
 mod api_fake;
 
 use std::path::PathBuf;

@@ -1,9 +1,11 @@
-//! `skep`: the command line. It sends requests to a node's Engine API and prints the responses; `skep daemon` runs a
-//! node. On macOS and Windows, the binary is only a client.
+//! The command line of `skep`. It sends requests to a node's Engine API and prints the responses.
+//!
+//! This crate does not depend on the daemon: `cli/main/` has `main`, and passes a [`Binary`] to [`run`].
 #![forbid(unsafe_code)]
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "doc comments are the help texts")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "output belongs to the command line")]
 
+mod binary;
 mod builder;
 mod command_line;
 mod commands;
@@ -25,24 +27,23 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, ensure};
 use skep_client::Client;
 
-use command_line::{Cli, Command};
-
 #[cfg(target_os = "linux")]
-#[global_allocator]
-static ALLOCATOR: skep_runtime::Allocator = skep_runtime::Allocator;
+pub use binary::BackupContents;
+pub use binary::Binary;
+use command_line::{Cli, Command};
+#[cfg(target_os = "linux")]
+pub use flags::daemon::{DaemonFlags, LogFormatFlag};
 
-fn main() -> ExitCode {
-    #[cfg(target_os = "linux")]
-    if let Some(code) = run_helper() {
-        return code;
-    }
-    completion::answer_shell();
-    let cli = match command_line::parse(std::env::args_os()) {
+/// Runs the command in the arguments of this process. Call it before threads are started.
+pub fn run(binary: &dyn Binary) -> ExitCode {
+    let version = binary.version();
+    completion::answer_shell(&version);
+    let cli = match command_line::parse(&version, std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => return command_line::explain(&error, &arguments()),
     };
     ui::style::init(cli.color);
-    match run(cli) {
+    match run_command(binary, cli) {
         Ok(code) => code,
         Err(error) if broken_pipe(&error) => ExitCode::from(141),
         Err(error) => {
@@ -56,32 +57,9 @@ fn arguments() -> Vec<String> {
     std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect()
 }
 
-/// Runs one of the processes that a daemon or a lab starts. `None`: the arguments name none.
+/// Runs a helper process of a lab. `None`: the arguments name none. Call it before threads are started.
 #[cfg(target_os = "linux")]
-fn run_helper() -> Option<ExitCode> {
-    // Handle `shim` first: this process must stay single-threaded and small.
-    let mut words = std::env::args_os();
-    if words.nth(1).is_some_and(|verb| verb == "shim") {
-        return Some(ExitCode::from(u8::try_from(skep_runtime::shim_main(words)).unwrap_or(1)));
-    }
-    // The resolver and the port proxy must be single-threaded, too, and their start delays a container.
-    if let [_, verb, directory] = &std::env::args_os().collect::<Vec<_>>()[..]
-        && let Some(role) = skep_resolver::Role::ALL.into_iter().find(|role| verb == role.command())
-    {
-        // A daemon asks with `--help` whether another version of Skep has this process.
-        if directory == "--help" {
-            return Some(ExitCode::SUCCESS);
-        }
-        return Some(skep_resolver::run(role, directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS));
-    }
-    // The router changes its user before it starts threads.
-    if let [_, verb, directory] = &std::env::args_os().collect::<Vec<_>>()[..]
-        && verb == skep_router::COMMAND
-        && std::path::Path::new(directory).is_absolute()
-    {
-        return Some(skep_router::run(directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS));
-    }
-    // Commands that enter namespaces also need a single-threaded process.
+pub fn run_lab_helper() -> Option<ExitCode> {
     Some(match commands::lab::helper(&arguments())? {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
@@ -99,22 +77,22 @@ fn broken_pipe(error: &anyhow::Error) -> bool {
     error.is::<ui::output::StandardOutput>() && error.chain().any(io)
 }
 
-fn run(cli: Cli) -> Result<ExitCode> {
+fn run_command(binary: &dyn Binary, cli: Cli) -> Result<ExitCode> {
     match cli.command {
         #[cfg(target_os = "linux")]
-        Command::Daemon(args) => commands::daemon::run(args),
+        Command::Daemon(args) => binary.run_daemon(args),
         #[cfg(target_os = "linux")]
         Command::Lab(args) => commands::lab::run(args),
         Command::Completion { shell } => completion::print_script(shell).map(|()| ExitCode::SUCCESS),
         Command::Manual { directory } => {
-            clap_mangen::generate_to(command_line::definition(), &directory)
+            clap_mangen::generate_to(command_line::definition(&binary.version()), &directory)
                 .with_context(|| format!("the manual pages can't be written to {}", directory.display()))?;
             Ok(ExitCode::SUCCESS)
         }
         #[cfg(target_os = "linux")]
-        Command::Doctor(args) => commands::doctor::run(args),
+        Command::Doctor(args) => commands::doctor::run(binary, args),
         #[cfg(target_os = "linux")]
-        Command::Halt(args) => commands::daemon::halt(args).map(|()| ExitCode::SUCCESS),
+        Command::Halt(args) => commands::halt::run(binary, args).map(|()| ExitCode::SUCCESS),
         Command::Context(command) => commands::context::run(command).map(|()| ExitCode::SUCCESS),
         #[cfg(target_os = "linux")]
         Command::Shim => Ok(ExitCode::FAILURE),
@@ -131,7 +109,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
             let node = if is_relay { cli.node.or_default_host() } else { cli.node };
             let node_flags = node.clone().flags();
             let client = Client::new(node.address()?).on_warning(ui::output::warning);
-            runtime()?.block_on(run_on_node(&client, command, &node_flags))
+            runtime()?.block_on(run_on_node(binary, &client, command, &node_flags))
         }
     }
 }
@@ -141,9 +119,14 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 }
 
 /// Runs a command that needs a node. With `node_flags`, a child process reaches the same node.
-async fn run_on_node(client: &Client, command: Command, node_flags: &[OsString]) -> Result<ExitCode> {
+async fn run_on_node(
+    binary: &dyn Binary,
+    client: &Client,
+    command: Command,
+    node_flags: &[OsString],
+) -> Result<ExitCode> {
     match command {
-        Command::Swarm(command) => commands::swarm::run(client, command).await?,
+        Command::Swarm(command) => commands::swarm::run(binary, client, command).await?,
         Command::Node(command) => commands::node::run(client, command).await?,
         Command::Service(command) => return commands::service::run(client, *command).await,
         Command::Status(args) => return commands::status::run(client, args).await,
@@ -151,7 +134,7 @@ async fn run_on_node(client: &Client, command: Command, node_flags: &[OsString])
         Command::Route(command) => commands::route::run(client, command).await?,
         Command::Stack(command) => commands::stack::run(client, command).await?,
         #[cfg(target_os = "linux")]
-        Command::Migrate(args) => commands::migrate::run(client, *args).await?,
+        Command::Migrate(args) => commands::migrate::run(binary, client, *args).await?,
         Command::Notify(command) => commands::notify::run(client, command).await?,
         Command::Token(command) => commands::access::token::run(client, command).await?,
         Command::Grant(command) => commands::access::grant::run(client, command).await?,
@@ -169,7 +152,7 @@ async fn run_on_node(client: &Client, command: Command, node_flags: &[OsString])
         Command::System(command) => commands::system::run(client, command).await?,
         Command::Upgrade(args) => commands::upgrade::run(client, args).await?,
         Command::Info(args) => commands::system::info(client, args).await?,
-        Command::Version(args) => commands::system::version(client, args).await?,
+        Command::Version(args) => commands::system::version(client, &binary.version(), args).await?,
         Command::Events(args) => commands::system::events(client, args).await?,
         Command::Ps(args) => commands::container::ls(client, args).await?,
         Command::ImageShort(command) => commands::image::short(client, command).await?,
