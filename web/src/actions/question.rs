@@ -109,7 +109,7 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
         title: format!("Roll back {name}"),
         body: html! {
             input type="hidden" name="seen" value=(revision_fingerprint(&history));
-            p { "The service returns to " @match revision { Some(revision) => { "revision " (revision.name) } None => "an earlier specification" } "." }
+            p { "The service rolls back to " @match revision { Some(revision) => { "revision " (revision.name) } None => "an earlier specification" } "." }
             @if let Some(result) = failure {
                 (note(Tone::Bad, &format!("the update to this revision has failed: {}", result.message.as_deref().unwrap_or("no reason is known"))))
             }
@@ -125,10 +125,10 @@ async fn roll_back_stack(client: &Client, stack: &str, to: Option<u64>) -> Resul
     let body = html! {
         input type="hidden" name="seen" value=(plan_fingerprint(&plan));
         @if let Some(target) = &plan.restores {
-            p { "The stack returns to " strong { "revision " (target.revision) } ", from" (changes::origin(target)) "." }
+            p { "The stack rolls back to " strong { "revision " (target.revision) } ", from" (changes::origin(target)) "." }
             (changes::release(target))
         }
-        @if plan.changes.is_empty() { p { "The stack has this content already." } }
+        @if plan.changes.is_empty() { p { "The stack already has this content." } }
         (changes::objects(&plan.changes, |change| ChangedValues { differences: revisions::of_change(change), is_incomplete: false }))
         @for text in plan.notes.iter().chain(&plan.problems) { (note(Tone::Warning, text)) }
     };

@@ -144,13 +144,13 @@ fn expensive_log_searches_delay_no_administrator_and_end_with_their_token() -> R
         variants.iter().map(|variant| search(token, &format!("{variant}grep={EXPENSIVE_PATTERN}"))).collect()
     };
 
-    let token = admin(&cluster, "token create ci --role deploy --stack shop")?;
+    let token = admin(&cluster, "token create ci --role deploy --logs --stack shop")?;
     let _searches = expensive_searches(&token)?;
     promptly("the log", last_line)?;
     promptly("the search of an administrator", || admin(&cluster, "service logs --grep ^fin shop_web"))?;
     admin(&cluster, "token revoke ci")?;
     // The next token of the stack has the same account, so it would wait for the searches of the first one.
-    let next = admin(&cluster, "token create next --role deploy --stack shop")?;
+    let next = admin(&cluster, "token create next --role deploy --logs --stack shop")?;
     promptly("a search after the revocation", || body(search(&next, "grep=finished")?))?;
     drop(expensive_searches(&next)?);
     promptly("a search after the clients have left", || body(search(&next, "grep=finished")?))?;
