@@ -24,8 +24,6 @@ const BUILDS: usize = 2;
 const BUILD_TIME: Duration = Duration::from_secs(120);
 /// How long a build waits for its turn: the other images of a project are before it.
 const BUILD_WAIT: Duration = Duration::from_hours(2);
-/// The CPU time of one step of a log search. A usual pattern needs milliseconds for it.
-const SEARCH_STEP_TIME: Duration = Duration::from_secs(2);
 /// How long a step waits for its turn: as long as a manager waits for the next line of a search.
 const SEARCH_WAIT: Duration = Duration::from_mins(10);
 /// The most streams and waiting requests: the connections of two tokens.
@@ -48,10 +46,15 @@ pub struct Account {
     calls: Arc<Semaphore>,
     builds: Arc<Semaphore>,
     searches: Arc<Semaphore>,
+    /// The one place that slow searches have in the queue of `searches`.
+    slow_searches: Semaphore,
     streams: Semaphore,
 }
 
 impl Account {
+    /// The most CPU time for one step of a log search, and for one piece of a log. A usual pattern needs milliseconds.
+    pub const SEARCH_TIME: Duration = Duration::from_secs(2);
+
     /// The account with this name.
     pub fn named(name: String) -> Arc<Self> {
         let mut accounts = ACCOUNTS.lock();
@@ -66,8 +69,8 @@ impl Account {
     pub(crate) fn new(max_bytes: usize) -> Arc<Self> {
         let [requests, calls, builds, searches] =
             [REQUESTS, REQUESTS, BUILDS, 1].map(|turns| Arc::new(Semaphore::new(turns)));
-        let (bytes, streams) = (AtomicIsize::new(0), Semaphore::new(1));
-        Arc::new(Self { max_bytes, bytes, requests, calls, builds, searches, streams })
+        let (bytes, slow_searches, streams) = (AtomicIsize::new(0), Semaphore::new(1), Semaphore::new(1));
+        Arc::new(Self { max_bytes, bytes, requests, calls, builds, searches, slow_searches, streams })
     }
 
     /// Waits for the turn of a request.
@@ -88,9 +91,21 @@ impl Account {
     /// Waits for the turn of one step of a log search. All searches of a client share one thread of the node, so that
     /// their number does not matter to other clients.
     pub async fn search_step(name: &str) -> Result<Budget, Overrun> {
-        // Not the account of its requests, which refuses work beyond `MAX_OPEN`: a search has a step for each task.
-        let account = Self::named(format!("searches of {name}"));
-        account.wait(&account.searches, &ALL_SEARCHES, SEARCH_WAIT, SEARCH_STEP_TIME).await
+        let account = Self::of_searches(name);
+        account.wait(&account.searches, &ALL_SEARCHES, SEARCH_WAIT, Self::SEARCH_TIME).await
+    }
+
+    /// Like [`Account::search_step`], for a search that has turned out to be slow. Only one of these is in the queue at
+    /// a time, so that their number does not matter to the other searches of the client.
+    pub async fn slow_search_step(name: &str) -> Result<Budget, Overrun> {
+        let account = Self::of_searches(name);
+        let _place = account.slow_searches.acquire().await;
+        Self::search_step(name).await
+    }
+
+    /// Not the account of its requests, which refuses work beyond `MAX_OPEN`: a search has a step for each task.
+    fn of_searches(name: &str) -> Arc<Self> {
+        Self::named(format!("searches of {name}"))
     }
 
     /// Awaits the next item of a stream. Streams have no end, so they have no budget; all of them share one thread.

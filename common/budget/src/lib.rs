@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use account::Account;
-pub use scope::{Checked, check, checkpoint, count, exempt};
+pub use scope::{Checked, check, checkpoint, count, exempt, thread_time};
 pub use threads::{aside, blocking, on_own_thread, poll_aside};
 
 /// The most threads for the blocking work of one budget.

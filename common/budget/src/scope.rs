@@ -32,14 +32,15 @@ impl Charging {
     }
 }
 
+/// The CPU time of this thread.
 #[cfg(target_os = "linux")]
-fn thread_time() -> Duration {
+pub fn thread_time() -> Duration {
     rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 /// Only nodes have budgets. A client shares code with checkpoints.
 #[cfg(not(target_os = "linux"))]
-fn thread_time() -> Duration {
+pub fn thread_time() -> Duration {
     Duration::ZERO
 }
 

@@ -1,26 +1,47 @@
-//! Matches a compiled regular expression byte by byte, so that a budget can end the match anywhere.
+//! Matches a compiled regular expression byte by byte, so that a match can pause anywhere.
+
+use std::time::Instant;
 
 use regex_automata::nfa::thompson::{NFA, State};
 use regex_automata::util::primitives::StateID;
 
-/// The budget is checked after this many bytes: about 10 ms for the largest expression.
-const CHECK_INTERVAL: usize = 64;
+/// The clock is read after this many visits of states.
+const CHECK_INTERVAL: usize = 4096;
 
-/// Whether a part of `line` matches. Unwinds when the current budget has ended.
-pub(super) fn is_match(automaton: &NFA, line: &[u8]) -> bool {
-    // The position at which each state was last visited.
-    let mut visited = vec![usize::MAX; automaton.states().len()];
-    let (mut current, mut next) = (Vec::<StateID>::new(), Vec::new());
-    for at in 0..=line.len() {
-        if at.is_multiple_of(CHECK_INTERVAL) {
-            skep_budget::checkpoint();
+/// How far the match of a line has come. After a result, it is ready for the next line of the same automaton.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// The position in the line.
+    at: usize,
+    /// The states at that position.
+    current: Vec<StateID>,
+    /// The positions that were begun, in all lines.
+    round: usize,
+    /// The round in which each state was last visited.
+    visited: Vec<usize>,
+}
+
+/// Whether a part of `line` matches. `None`: the deadline has passed, and a call with the same `progress` continues.
+pub(super) fn is_match(automaton: &NFA, line: &[u8], progress: &mut Progress, deadline: Instant) -> Option<bool> {
+    let Progress { at: paused_at, current, round, visited } = progress;
+    visited.resize(automaton.states().len(), 0);
+    let (mut next, mut visits) = (Vec::new(), 0);
+    for at in std::mem::take(paused_at)..=line.len() {
+        if visits > CHECK_INTERVAL {
+            if Instant::now() >= deadline {
+                *paused_at = at;
+                return None;
+            }
+            visits = 0;
         }
+        *round += 1;
         let byte = line.get(at).copied();
         if !byte.is_some_and(continues_character) {
             current.push(automaton.start_anchored());
         }
         while let Some(id) = current.pop() {
-            if std::mem::replace(&mut visited[id.as_usize()], at) == at {
+            visits += 1;
+            if std::mem::replace(&mut visited[id.as_usize()], *round) == *round {
                 continue;
             }
             match automaton.state(id) {
@@ -34,12 +55,15 @@ pub(super) fn is_match(automaton: &NFA, line: &[u8]) -> bool {
                 State::BinaryUnion { alt1, alt2 } => current.extend([*alt1, *alt2]),
                 State::Capture { next: after, .. } => current.push(*after),
                 State::Fail => {}
-                State::Match { .. } => return true,
+                State::Match { .. } => {
+                    current.clear();
+                    return Some(true);
+                }
             }
         }
-        std::mem::swap(&mut current, &mut next);
+        std::mem::swap(current, &mut next);
     }
-    false
+    Some(false)
 }
 
 /// Whether a byte of UTF-8 is not the first of its character. No match begins there.
@@ -51,10 +75,7 @@ fn continues_character(byte: u8) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::time::Duration;
-
     use regex_automata::meta::Regex;
-    use skep_budget::{Budget, Overrun};
 
     use super::*;
 
@@ -65,16 +86,22 @@ mod tests {
         let lines = ["", "a", "aab", "aaa", "ababc", "viel Ärger 500", "VerÄrgert", "ä", "ä b", "x"];
         for pattern in patterns {
             let (automaton, regex) = (NFA::new(pattern).unwrap(), Regex::new(pattern).unwrap());
+            let mut progress = Progress::default();
             for line in lines {
-                assert_eq!(is_match(&automaton, line.as_bytes()), regex.is_match(line), "{pattern} in {line}");
+                let is_match = is_match(&automaton, line.as_bytes(), &mut progress, Instant::now());
+                assert_eq!(is_match, Some(regex.is_match(line)), "{pattern} in {line}");
             }
         }
     }
 
     #[test]
-    fn a_budget_ends_a_match_within_a_line() {
-        let (automaton, time) = (NFA::new("(?:[ab]?){3000}[^ab]").unwrap(), Duration::from_millis(10));
-        let matched = Budget::new(time, 1 << 20).run(|| is_match(&automaton, &vec![b'a'; 1 << 20]));
-        assert_eq!(matched, Err(Overrun::Time(time)));
+    fn a_match_pauses_and_continues_within_a_line() {
+        let (automaton, mut progress) = (NFA::new("^x(?:ab)*y").unwrap(), Progress::default());
+        for (end, expected) in [("y", true), ("ay", false)] {
+            let line = format!("x{}{end}", "ab".repeat(10_000));
+            let mut attempts = (0..).map(|_| is_match(&automaton, line.as_bytes(), &mut progress, Instant::now()));
+            assert_eq!(attempts.next(), Some(None));
+            assert_eq!(attempts.flatten().next(), Some(expected));
+        }
     }
 }

@@ -5,6 +5,7 @@ use std::io::{self, BufRead, Read as _};
 use jiff::Timestamp;
 
 use super::records::parse;
+use super::search::{Fragments, Search};
 use super::{LineGrouping, LinePattern, LogLine, Stream};
 use crate::log_files::{LogFile, LogFiles};
 
@@ -28,6 +29,15 @@ pub(super) struct Selection {
 }
 
 impl Selection {
+    fn includes(&self, time: Timestamp) -> bool {
+        self.since.is_none_or(|since| time >= since) && self.until.is_none_or(|until| time <= until)
+    }
+
+    /// A long line has the time of its end.
+    fn includes_line(&self, line: &Fragments) -> bool {
+        line.last().is_some_and(|end| self.includes(end.time))
+    }
+
     /// Whether the tail counts only selected lines. Docker takes the tail first and then applies `until`. In kept logs,
     /// the tail counts the lines before it.
     fn tail_counts_selected(&self, files: &LogFiles) -> bool {
@@ -38,6 +48,10 @@ impl Selection {
 pub(super) struct Cursor {
     files: LogFiles,
     selection: Selection,
+    /// `None`: there is no pattern.
+    search: Option<Search>,
+    /// The lines that were selected since [`Cursor::count_piece`] has counted them.
+    selected: usize,
     number: u64,
     records: Box<dyn BufRead + Send + Sync>,
     is_compressed: bool,
@@ -71,6 +85,8 @@ impl Cursor {
         let (records, rest) = (file.records()?, Vec::new());
         Ok(Some(Self {
             files,
+            search: selection.pattern.clone().map(Search::new),
+            selected: 0,
             selection,
             number,
             records,
@@ -97,8 +113,7 @@ impl Cursor {
     /// Counts the lines of the next piece for a tail. `None` at the end of the file.
     pub(super) fn count_piece(&mut self) -> io::Result<Option<usize>> {
         if self.selection.tail_counts_selected(&self.files) {
-            let mut lines = Vec::new();
-            return Ok(self.read(&mut lines)?.then_some(lines.len()));
+            return Ok(self.read(&mut Vec::new())?.then(|| std::mem::take(&mut self.selected)));
         }
         let left = self.end.map_or(u64::MAX, |(_, size)| size.saturating_sub(self.at));
         self.rest.resize(CHUNK, 0);
@@ -113,13 +128,51 @@ impl Cursor {
         !self.is_compressed && self.selection.pattern.is_none()
     }
 
-    /// Whether a line after `until` was read.
-    pub(super) fn is_past_until(&self) -> bool {
-        self.time.zip(self.selection.until).is_some_and(|(time, until)| time > until)
+    /// Whether the pattern needs much CPU time for the current piece.
+    pub(super) fn is_slow(&self) -> bool {
+        self.search.as_ref().is_some_and(Search::is_slow)
     }
 
-    /// Reads the next piece. Returns `false` at the end of the log.
+    fn is_matching(&self) -> bool {
+        self.search.as_ref().is_some_and(Search::has_waiting_lines)
+    }
+
+    /// Whether a line after `until` was read, and all lines before it were returned.
+    pub(super) fn is_past_until(&self) -> bool {
+        !self.is_matching() && self.time.zip(self.selection.until).is_some_and(|(time, until)| time > until)
+    }
+
+    /// Reads the next piece, or goes on matching its lines. Returns `false` at the end of the log.
     pub(super) fn read(&mut self, out: &mut Vec<LogLine>) -> io::Result<bool> {
+        if let Some(search) = self.search.as_mut().filter(|search| search.has_waiting_lines()) {
+            let found = search.advance()?;
+            out.extend(self.without_skipped(found).flatten());
+            return Ok(true);
+        }
+        let has_more = self.read_files(out)?;
+        if !has_more && self.end.is_some() && !self.is_past_until() {
+            self.end_open_lines();
+        }
+        Ok(has_more || self.is_matching())
+    }
+
+    /// Lets the search match the lines whose end is missing.
+    fn end_open_lines(&mut self) {
+        let Some(search) = &mut self.search else { return };
+        for line in search.take_open().into_iter().filter(|line| self.selection.includes_line(line)) {
+            search.enqueue(line);
+        }
+    }
+
+    /// Counts selected lines, and leaves out those before the tail.
+    fn without_skipped<T>(&mut self, lines: Vec<T>) -> impl Iterator<Item = T> + use<T> {
+        let skipped = self.skip.min(lines.len());
+        self.skip -= skipped;
+        self.selected += lines.len();
+        lines.into_iter().skip(skipped)
+    }
+
+    fn read_files(&mut self, out: &mut Vec<LogLine>) -> io::Result<bool> {
         if self.is_past_until() {
             return Ok(false);
         }
@@ -136,8 +189,13 @@ impl Cursor {
         }
         // If the next file was removed by log rotation, the next call continues with the one after it.
         let file = self.files.open(next)?;
-        if file.is_none() || next - self.number > 1 {
+        let has_gap = file.is_none() || next - self.number > 1;
+        if has_gap {
             out.push(self.notice(GAP_NOTICE));
+        }
+        // A tail is counted in each file by itself.
+        if has_gap || self.selection.tail.is_some() {
+            self.end_open_lines();
         }
         if let Some(file @ LogFile { is_compressed, .. }) = file {
             (self.records, self.is_compressed, self.at) = (file.records()?, is_compressed, 0);
@@ -169,6 +227,7 @@ impl Cursor {
             // The later files can still be read.
             self.records = Box::new(io::empty());
             out.push(self.notice(DAMAGE_NOTICE));
+            self.end_open_lines();
             return Ok(true);
         }
         let count = count?;
@@ -194,26 +253,27 @@ impl Cursor {
         }
     }
 
-    /// Adds the selected lines among the first `bytes` of `rest`.
+    /// Adds the selected lines among the first `bytes` of `rest`, or passes them to the search.
     fn select(&mut self, bytes: usize, out: &mut Vec<LogLine>) {
-        let (Selection { since, until, pattern, grouping, .. }, mut lines) = (&self.selection, Vec::new());
+        let (Selection { since, grouping, .. }, mut lines) = (&self.selection, Vec::new());
         if std::mem::take(&mut self.lacks_start) {
             parse(&self.rest[..bytes], LineGrouping::Single, &mut lines);
             let first = lines.drain(..).next().filter(|first| Some(first.time) > *since);
             out.extend(first.map(|LogLine { time, .. }| LogLine { time, ..self.notice(GAP_NOTICE) }));
         }
-        match pattern {
-            Some(pattern) => parse(&pattern.candidates(&self.rest[..bytes]), LineGrouping::Single, &mut lines),
+        match &self.search {
+            Some(search) => search.parse(&self.rest[..bytes], &mut lines),
             None => parse(&self.rest[..bytes], *grouping, &mut lines),
         }
         self.time = lines.last().map(|line| line.time).or(self.time);
-        lines.retain(|line| {
-            since.is_none_or(|since| line.time >= since)
-                && until.is_none_or(|until| line.time <= until)
-                && pattern.as_ref().is_none_or(|pattern| pattern.matches(&line.bytes))
-        });
-        let skipped = self.skip.min(lines.len());
-        self.skip -= skipped;
-        out.extend(lines.drain(skipped..));
+        let Some(search) = &mut self.search else {
+            lines.retain(|line| self.selection.includes(line.time));
+            return out.extend(self.without_skipped(lines));
+        };
+        for record in lines {
+            if let Some(line) = search.join(record).filter(|line| self.selection.includes_line(line)) {
+                search.enqueue(line);
+            }
+        }
     }
 }

@@ -7,6 +7,7 @@ mod automaton;
 mod cursor;
 mod pattern;
 mod records;
+mod search;
 mod seek;
 mod step;
 
@@ -117,7 +118,7 @@ impl LogReader {
         self
     }
 
-    /// Only returns lines that match, one by one. The tail counts only these.
+    /// Only returns lines that match, a long one with all its parts. The tail counts only these.
     pub fn pattern(mut self, pattern: Option<LinePattern>) -> Self {
         self.selection.pattern = pattern;
         self

@@ -60,6 +60,11 @@ impl Seek {
         Ok(true)
     }
 
+    /// See [`Cursor::is_slow`].
+    pub(super) fn is_slow(&self) -> bool {
+        self.counting.as_ref().is_some_and(Cursor::is_slow)
+    }
+
     /// The lines of the first file that are not part of the tail. `None`: the counted files have no complete tail.
     fn lines_before_tail(&self) -> Option<usize> {
         let has_counted = self.first < self.numbers.len();

@@ -25,6 +25,15 @@ pub(super) enum Position {
     Reading(Box<Cursor>),
 }
 
+impl Position {
+    fn is_slow(&self) -> bool {
+        match self {
+            Self::Seeking(seeking) => seeking.is_slow(),
+            Self::Reading(cursor) => cursor.is_slow(),
+        }
+    }
+}
+
 /// What a step has read.
 #[derive(Default)]
 pub(super) struct StepOutput {
@@ -43,11 +52,15 @@ pub(super) async fn take(
     account: String,
 ) -> io::Result<StepOutput> {
     let is_search = selection.pattern.is_some() || files.kept.is_some();
+    let is_slow = position.as_ref().is_some_and(Position::is_slow);
     let step = move || match position {
         None => Seek::new(files, selection)?.map_or(Ok(StepOutput::default()), |opened| seek(Box::new(opened))),
         Some(Position::Seeking(seeking)) => seek(seeking),
         Some(Position::Reading(cursor)) => read(cursor),
     };
+    if is_slow {
+        return Account::slow_search_step(&account).await?.run_blocking(step).await?;
+    }
     if is_search {
         return Account::search_step(&account).await?.run_blocking(step).await?;
     }

@@ -3,10 +3,11 @@
 
 use super::cursor::{Cursor, GAP_NOTICE};
 use super::records::parse;
+use super::search::MAX_LINE_BYTES;
 use super::seek::Seek;
 use super::*;
 use crate::output::LogOptions;
-use crate::shim::logs::{Lines, LogWriter};
+use crate::shim::logs::{Lines, LogWriter, MAX_LINE};
 
 struct Fixture {
     dir: tempfile::TempDir,
@@ -216,4 +217,52 @@ async fn a_search_that_exceeds_its_budget_says_so() {
     let search = || fixture.reader().account("slow").pattern(LinePattern::new(EXPENSIVE).ok());
     assert_eq!(search().next().await.unwrap().unwrap_err().to_string(), TOO_SLOW);
     assert_eq!(drain(search().follow(true)).await, [format!("[skep: {TOO_SLOW}]")]);
+}
+
+#[tokio::test]
+async fn a_cheap_search_is_prompt_beside_expensive_ones_of_the_same_client() {
+    let (fixture, expensive) = (long_lines(), LinePattern::new(EXPENSIVE).ok());
+    let mut searches = JoinSet::new();
+    for tail in [None, Some(1)].repeat(9) {
+        let mut reader = fixture.reader().account("same").pattern(expensive.clone()).tail(tail);
+        searches.spawn(async move { reader.next().await });
+    }
+    let mut other = Fixture::new(1 << 20, 1);
+    other.print("first\nlast\n");
+    for _ in 0..10 {
+        assert_eq!(drain(other.reader().account("same").pattern(LinePattern::new("last").ok())).await, ["last"]);
+    }
+    assert!(searches.try_join_next().is_none(), "none of them has used up its budget yet");
+}
+
+/// The output of a search.
+async fn grep(fixture: &Fixture, text: &str, tail: Option<usize>) -> String {
+    let (mut reader, mut out) = (fixture.reader().pattern(LinePattern::new(text).ok()).tail(tail), Vec::new());
+    while let Some(line) = reader.next().await {
+        let LogLine { bytes, partial, .. } = line.unwrap();
+        out.extend(bytes.into_iter().chain((!partial).then_some(b'\n')));
+    }
+    String::from_utf8(out).unwrap()
+}
+
+#[tokio::test]
+async fn a_search_matches_and_returns_whole_lines() {
+    let mut fixture = Fixture::new(1 << 20, 1);
+    let long = format!("{}NEEDLE{}\n", "x".repeat(MAX_LINE - 3), "y".repeat(5 * MAX_LINE));
+    let (start, end) = long.split_at(2 * MAX_LINE);
+    fixture.print(&format!("{long}NEEDLE\n{start}"));
+    Lines::new("stderr").push(b"between\n", Timestamp::now(), &mut fixture.writer);
+    fixture.print(&format!("{end}yes\n"));
+    assert!(grep(&fixture, "NEEDLE", None).await == format!("{long}NEEDLE\n{long}"));
+    assert!(grep(&fixture, "NEEDLE", Some(2)).await == format!("NEEDLE\n{long}"));
+    assert_eq!(grep(&fixture, "^y|between", None).await, "between\nyes\n");
+    assert_eq!(grep(&fixture, "^y", Some(5)).await, "yes\n");
+}
+
+#[tokio::test]
+async fn a_search_joins_a_line_over_files_and_up_to_a_limit() {
+    let mut fixture = Fixture::new(100 << 10, 64);
+    fixture.print(&format!("a{}", "x".repeat(MAX_LINE_BYTES + MAX_LINE)));
+    assert_eq!(grep(&fixture, "^a", None).await.len(), MAX_LINE_BYTES);
+    assert_eq!(grep(&fixture, "^x", None).await.len(), MAX_LINE, "the rest has no end yet");
 }
