@@ -210,6 +210,7 @@ fn is_own_consumer(consumer: &DiskConsumer, source: &Reporter<'_>) -> bool {
             task_id.is_empty() && !name.is_empty() && volume_name(name.clone()).is_some()
         }
         Ok(DiskConsumerKind::WritableLayer | DiskConsumerKind::Logs) => is_own_container(task_id, name, source),
+        Ok(DiskConsumerKind::PoolHeadroom) => task_id.is_empty() && name.is_empty(),
         Err(_) => false,
     }
 }
@@ -282,14 +283,17 @@ mod tests {
         let volume = consumer(DiskConsumerKind::Volume, "db", "");
         let sent = vec![
             consumer(DiskConsumerKind::Volume, "a; rm -rf /", ""),
-            consumer(DiskConsumerKind::Volume, "db", "task"),
             consumer(DiskConsumerKind::Logs, "\x1b[2J", ""),
             consumer(DiskConsumerKind::WritableLayer, "", "unknown"),
+            consumer(DiskConsumerKind::PoolHeadroom, "db", ""),
             DiskConsumer { kind: 99, ..volume.clone() },
             volume.clone(),
             consumer(DiskConsumerKind::Volume, "one-too-many", ""),
         ];
         assert_eq!(checked_fault(disk(sent), &source), Some(disk(vec![volume])));
+        let headroom = consumer(DiskConsumerKind::PoolHeadroom, "", "");
+        let sent = vec![consumer(DiskConsumerKind::Volume, "db", "task"), headroom.clone()];
+        assert_eq!(checked_fault(disk(sent), &source), Some(disk(vec![headroom])));
     }
 
     #[test]

@@ -77,7 +77,7 @@ pub fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
 
 /// Whether a retained copy may be the last data of a volume: it is missing, on a node that is away, or its standby is
 /// not complete.
-fn may_be_lost(state: &State, name: &str) -> bool {
+pub fn may_be_lost(state: &State, name: &str) -> bool {
     state.volume(VolumeId::new(name)).is_some_and(|volume| {
         is_lost(state, &volume)
             || volume.standby.as_ref().is_some_and(|standby| !standby.former.is_empty())

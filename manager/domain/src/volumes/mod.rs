@@ -59,7 +59,7 @@ pub use binding::is_of_global;
 pub use binding::{Binding, Consumer, Reach, follows_data, has_numbered_volumes, reads_node_files};
 pub use check::{Finding, Findings, check};
 pub use check::{data_nodes, stay_with_data};
-pub use claims::{affected_nodes, claims};
+pub use claims::{affected_nodes, claims, may_be_lost};
 pub use data_versions::mismatch;
 pub use explain::{utc, way_out};
 pub use mounters::Mounters;

@@ -2,6 +2,7 @@
 //!
 //! Each consumer has a condition of its own, about its service or volume. So a token sees only those of its stacks.
 
+use skep_domain::volumes::{copy_on, may_be_lost, retained_on};
 use skep_proto::id::{ServiceId, TaskId};
 use skep_proto::v1::{ConditionKind, DiskConsumer, DiskConsumerKind, DiskFault, Node};
 use skep_state::State;
@@ -15,9 +16,15 @@ pub(super) fn consumers(state: &State, node: &Node, disk: &DiskFault) -> Vec<Fin
         let usage = usage(consumer, node, disk.inodes);
         let name = &consumer.name;
         match consumer.kind() {
+            // The measurement can be minutes older than the node's list of volumes.
+            DiskConsumerKind::Volume if has_only_retained_copy(state, node, name) => {
+                Some(of_retained_copy(state, node, name, &usage))
+            }
             DiskConsumerKind::Volume => {
                 let hint = format!(
-                    "delete files in the volume, or move it to a node with more space: skep volume move {name} NODE"
+                    "delete files in the volume, or move it: skep volume move {name} NODE; that frees the space only \
+                     when you then remove the retained copy: skep volume rm {}/{name}",
+                    node.name()
                 );
                 Some(of_volume(state, name, "volume", &usage).hint(hint))
             }
@@ -25,10 +32,8 @@ pub(super) fn consumers(state: &State, node: &Node, disk: &DiskFault) -> Vec<Fin
                 let hint = format!("delete files in the volume, or add disk space to {}", node.name());
                 Some(of_volume(state, name, "the standby copy of volume", &usage).hint(hint))
             }
-            DiskConsumerKind::RetainedCopy => {
-                let hint = "the node removes it after a day, unless it may be the last copy of the data";
-                Some(of_volume(state, name, "the retained copy of volume", &usage).hint(hint))
-            }
+            DiskConsumerKind::RetainedCopy => Some(of_retained_copy(state, node, name, &usage)),
+            DiskConsumerKind::PoolHeadroom => Some(of_pool_headroom(node, &usage)),
             DiskConsumerKind::WritableLayer => of_container(state, node, consumer, &usage, "writable layer"),
             DiskConsumerKind::Logs => of_container(state, node, consumer, &usage, "log"),
         }
@@ -51,6 +56,32 @@ fn of_volume(state: &State, name: &str, what: &str, usage: &str) -> Finding {
     let subject = subjects::volume(state, name);
     let stack = if subject.stack.is_empty() { String::new() } else { format!(" of stack {}", subject.stack) };
     Finding::new(&subject, ConditionKind::DiskUsage, format!("{what} {name}{stack} {usage}"))
+}
+
+/// Whether `skep volume rm NODE/NAME` means a retained copy. If the node also has a volume, it means that.
+fn has_only_retained_copy(state: &State, node: &Node, name: &str) -> bool {
+    retained_on(state, &node.id, name).is_some() && copy_on(state, &node.id, name).is_none()
+}
+
+fn of_retained_copy(state: &State, node: &Node, name: &str, usage: &str) -> Finding {
+    let hint = if may_be_lost(state, name) {
+        format!("it may be the last copy of the data, so keep it: skep status {name}")
+    } else if has_only_retained_copy(state, node, name) {
+        format!("the node removes it after a day; to free the space now: skep volume rm {}/{name}", node.name())
+    } else {
+        "the node removes it after a day".to_owned()
+    };
+    of_volume(state, name, "the retained copy of volume", usage).hint(hint)
+}
+
+fn of_pool_headroom(node: &Node, usage: &str) -> Finding {
+    let message = format!("the empty part of the btrfs image for standby copies {usage}");
+    let hint = format!(
+        "the image is removed when {} has no volume with a standby, no standby copy, and no retained or former copy \
+         of either: skep volume ls --all",
+        node.name()
+    );
+    Finding::new(&subjects::node(node), ConditionKind::DiskUsage, message).hint(hint)
 }
 
 /// `None`: the task or its service was removed.

@@ -415,14 +415,24 @@ fn limit(state: &State, node: &Node, fault: &LimitFault) -> Option<Finding> {
 }
 
 fn disk(state: &State, node: &Node, disk: &DiskFault, effect: &str) -> (Finding, Option<Danger>) {
-    let free = match disk.inodes {
-        true => format!("{} of {} inodes are free", disk.free, disk.total),
-        false => format!("{} of {} are free", size(disk.free), size(disk.total)),
+    let (low, full, usage) = if disk.inodes {
+        let free = format!("{} of {} are free", disk.free, disk.total);
+        (
+            format!("is low on inodes (too many files): {free}"),
+            format!("is out of inodes (too many files): {free}"),
+            count_files(node, &disk.volume),
+        )
+    } else {
+        let free = format!("{} of {} are free", size(disk.free), size(disk.total));
+        (
+            format!("is low on disk space: {free}"),
+            format!("has a full disk: {free}"),
+            format!("skep system df --verbose --filter node={}", node.name()),
+        )
     };
-    let usage = format!("skep system df --verbose --filter node={}", node.name());
     let (kind, predicate, hint) = match disk.state() {
-        DiskState::Low => (ConditionKind::DiskLow, format!("is low on disk space: {free}"), usage),
-        DiskState::Full | DiskState::Exhausted => (ConditionKind::DiskFull, format!("has a full disk: {free}"), usage),
+        DiskState::Low => (ConditionKind::DiskLow, low, usage),
+        DiskState::Full | DiskState::Exhausted => (ConditionKind::DiskFull, full, usage),
         DiskState::Failed => (ConditionKind::DiskError, explained("has disk errors", &disk.error), on(node, "dmesg")),
         DiskState::Stalled => (ConditionKind::DiskHangs, "has an unresponsive disk".to_owned(), on(node, "dmesg")),
     };
@@ -435,6 +445,16 @@ fn disk(state: &State, node: &Node, disk: &DiskFault, effect: &str) -> (Finding,
     };
     let refuses_writes = disk.state() != DiskState::Low;
     (found.critical_if(refuses_writes).hint(hint), refuses_writes.then_some(danger))
+}
+
+/// How to find the directories with the most files. `volume` is empty for the data directory.
+fn count_files(node: &Node, volume: &str) -> String {
+    let print_path = match volume {
+        "" => "skep info --format '{{.DockerRootDir}}'".to_owned(),
+        volume => format!("skep volume inspect --format '{{{{.Mountpoint}}}}' {volume}"),
+    };
+    let command = format!("du --inodes -x $({print_path})/ | sort -n | tail -20");
+    format!("find the directories with the most files; {}", on(node, &command))
 }
 
 fn overlay(state: &State, node: &Node, fault: &OverlayFault, peers: &[Arc<Node>]) -> Finding {

@@ -49,6 +49,12 @@ fn disk(state: DiskState) -> Fault {
     Fault::Disk(DiskFault { state: state.into(), total: 20 << 30, ..DiskFault::default() })
 }
 
+/// A disk that is low on space, with one consumer.
+fn disk_used_by(kind: DiskConsumerKind, name: &str) -> Fault {
+    let consumer = DiskConsumer { kind: kind.into(), name: name.into(), used: 90 << 20, ..DiskConsumer::default() };
+    Fault::Disk(DiskFault { state: DiskState::Low.into(), consumers: vec![consumer], ..DiskFault::default() })
+}
+
 fn overlay(peers: &[&str], isolated: bool) -> Fault {
     Fault::Overlay(OverlayFault {
         node_ids: peers.iter().map(|id| (*id).into()).collect(),
@@ -164,6 +170,45 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             },
             &["node1 disk-low", ">data disk-usage", ">db disk-usage"],
             "the writable layer of task db.1 uses 94 MB on host-node1 and is growing (+41 MB since the disk ran low)",
+        ),
+        (
+            "a volume can move away from a full disk",
+            |w| report(w, "node1", [disk_used_by(DiskConsumerKind::Volume, "data")]),
+            &["node1 disk-low", ">data disk-usage"],
+            "when you then remove the retained copy: skep volume rm host-node1/data",
+        ),
+        (
+            "a volume has moved away since it was measured",
+            |w| {
+                report(w, "node2", [disk_used_by(DiskConsumerKind::Volume, "data")]);
+                let mut facts = NodeFacts::clone(&w.state.node_facts(NodeFactsId::new("node2")).unwrap());
+                facts.volumes.get_or_insert_default().retained.insert("data".into(), 1);
+                w.must(vec![Action::put(facts)]);
+            },
+            &["node2 disk-low", ">data disk-usage"],
+            "to free the space now: skep volume rm host-node2/data",
+        ),
+        (
+            "the command for a retained copy would remove the volume",
+            |w| report(w, "node1", [disk_used_by(DiskConsumerKind::RetainedCopy, "data")]),
+            &["node1 disk-low", ">data disk-usage"],
+            "the node removes it after a day\n",
+        ),
+        (
+            "the btrfs image is nearly empty",
+            |w| report(w, "node1", [disk_used_by(DiskConsumerKind::PoolHeadroom, "")]),
+            &["node1 disk-low", ">node1 disk-usage"],
+            "the empty part of the btrfs image for standby copies uses 94 MB on host-node1",
+        ),
+        (
+            "no inodes are free",
+            |w| {
+                let state = DiskState::Full.into();
+                let fault = DiskFault { state, inodes: true, total: 65_536, ..DiskFault::default() };
+                report(w, "node2", [Fault::Disk(fault)]);
+            },
+            &["node2 disk-full!", ">web at-risk"],
+            "is out of inodes (too many files): 0 of 65536 are free",
         ),
         (
             "a disk hangs",
@@ -318,7 +363,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 w.start("lonely", lonely);
             },
             &["lonely unplaced!"],
-            "scheduling constraints not satisfied on 3 nodes",
+            "scheduling constraints not satisfied on 3 nodes); no node satisfies node.labels.zone==moon",
         ),
         (
             "the only suitable node is paused",

@@ -103,6 +103,8 @@ fn a_node_under_disk_pressure_frees_what_it_can_names_the_consumers_and_keeps_th
     // A twentieth of the inodes stays free, and most blocks.
     node.skep_with_script("exec shop_app", "mkdir /many; cd /many; seq $(($(stat -fc '%d-%c/20' /))) | xargs touch")?;
     node.wait_for_consumer("shop_app", ["the writable layer of task shop_app.1 uses", "inodes on n1"])?;
+    let seen = node.status_for_token(&token)?;
+    ensure!(seen.contains("inodes (too many files)") && !seen.contains("system df"), "{seen}");
     node.wait_for_files(build_cache, false)?;
     node.wait_for_files(kept_logs, false)?;
     eventually("the removal of the replaced image", || {

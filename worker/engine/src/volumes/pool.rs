@@ -155,6 +155,14 @@ impl SubvolumePool {
         btrfs::shrink_image(&image, &self.root, size)
     }
 
+    /// The bytes of the disk that the image occupies without content. 0: there is no image.
+    pub(super) fn unused_bytes(&self) -> u64 {
+        if !*self.exists.borrow() || !self.image.exists() {
+            return 0;
+        }
+        DiskUsage::of(&self.root).map_or(0, |inner| inner.bytes.free)
+    }
+
     pub(super) fn is_short_of_space(&self) -> bool {
         statvfs(&self.root).is_ok_and(|disk| disk.f_bavail * disk.f_frsize < SHORTAGE_BYTES)
     }

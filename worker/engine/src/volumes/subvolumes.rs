@@ -41,6 +41,11 @@ impl Volumes {
         }
     }
 
+    /// The bytes of the disk that the btrfs image occupies without content. 0: there is no image.
+    pub fn pool_headroom(&self) -> u64 {
+        self.0.pool.unused_bytes()
+    }
+
     /// Keeps enough space free in the pool, but not too much, until the future is dropped.
     pub(crate) async fn maintain_pool(&self) {
         let mut exists = self.0.pool.exists.subscribe();

@@ -18,7 +18,7 @@ pub(super) enum Unit {
     Inodes,
 }
 
-/// A volume, a copy of one, or the writable layer or the logs of a container. The fields are those of [`DiskConsumer`].
+/// Something that uses the disk. The fields are those of [`DiskConsumer`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ConsumerId {
     pub(super) kind: DiskConsumerKind,
@@ -30,7 +30,7 @@ pub(super) struct ConsumerId {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Amount {
     pub(super) used: u64,
-    /// The measurement has timed out, so `used` is a lower bound.
+    /// The measurement has timed out or the tree is too deep, so `used` is a lower bound.
     pub(super) is_partial: bool,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Ranking {
     pub(super) unit: Unit,
     /// The first measurement. `None`: it has not ended yet.
     baseline: Option<BTreeMap<ConsumerId, Amount>>,
-    /// The consumers to report, the largest first.
+    /// The consumers to report: those that were measured partially, then the largest.
     pub(super) named: Vec<DiskConsumer>,
 }
 
@@ -104,24 +104,28 @@ fn growth(first: Amount, now: Amount, noise: u64) -> u64 {
     if first.is_partial || growth < noise { 0 } else { growth }
 }
 
-/// `large`: the least usage that is worth naming. A consumer with too many files to count them may use any amount.
+/// `large`: the least usage that is worth naming. A consumer that was measured partially may use any amount, so it
+/// comes first. Such consumers have places of their own, so that they can't hide one that is known to be large.
 fn select(mut all: Vec<DiskConsumer>, large: u64) -> Vec<DiskConsumer> {
     all.sort_by_key(|consumer| Reverse(consumer.growth));
     let growing = all.iter().take(NAMED).filter(|consumer| consumer.growth > 0);
     let mut named: Vec<DiskConsumer> = growing.cloned().collect();
     all.sort_by_key(|consumer| Reverse(consumer.used));
-    for consumer in all.into_iter().filter(|consumer| consumer.used >= large || consumer.partial).take(NAMED) {
-        if !named.contains(&consumer) {
-            named.push(consumer);
+    let partial = all.iter().filter(|consumer| consumer.partial).take(NAMED);
+    let largest = all.iter().filter(|consumer| consumer.used >= large).take(NAMED);
+    for consumer in partial.chain(largest) {
+        if !named.contains(consumer) {
+            named.push(consumer.clone());
         }
     }
-    named.sort_by_key(|consumer| Reverse(consumer.used));
+    named.sort_by_key(|consumer| Reverse((consumer.partial, consumer.used)));
     named
 }
 
 fn is_similar(known: &DiskConsumer, new: &DiskConsumer, noise: u64) -> bool {
     let is_same = known.kind == new.kind && known.name == new.name && known.task_id == new.task_id;
     is_same
+        && known.partial == new.partial
         && known.used.abs_diff(new.used) < (known.used / 4).max(noise)
         && known.growth.abs_diff(new.growth) < (known.growth / 2).max(noise)
 }
@@ -165,6 +169,12 @@ mod tests {
             ("it was emptied", &[&[("a", 900)], &[("a", 2)]], ""),
             ("it was removed", &[&[("a", 900)], &[]], ""),
             ("too many files to count", &[&[("~a", 10)]], "a 10+0"),
+            (
+                "a partial count comes first, and hides no other",
+                &[&[("~a", 1), ("b", 500), ("c", 300), ("d", 400)]],
+                "a 1+0, b 500+0, d 400+0, c 300+0",
+            ),
+            ("a count becomes complete", &[&[("~a", 200), ("b", 500)], &[("a", 200), ("b", 500)]], "b 500+0, a 200+0"),
             ("a complete count after a partial one is no growth", &[&[("~a", 10)], &[("a", 500)]], "a 500+0"),
         ];
         for (what, scans, expected) in table {

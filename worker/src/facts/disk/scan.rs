@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstat, open, openat
 use skep_engine::Engine;
 use skep_lifecycle::Owner;
 use skep_proto::v1::{DiskConsumer, DiskConsumerKind};
-use skep_tree::DiskUsage;
+use skep_tree::{DiskUsage, MAX_DEPTH};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -23,8 +23,6 @@ const TIME_LIMIT: Duration = Duration::from_secs(10);
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 /// A pause is at least this many times as long as the scan before it, because pressure can last for months.
 const PAUSE_PER_WORK: u32 = 20;
-/// Deeper directories are not read. Each level needs an open file.
-const MAX_DEPTH: usize = 64;
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
@@ -81,10 +79,17 @@ impl RunningScan {
             let total = if unit == Unit::Inodes { disk.inodes.total } else { disk.bytes.total };
             let (ids, paths): (Vec<_>, Vec<_>) = directories(&engine, unit).into_iter().unzip();
             let amounts = measure_all(&paths, unit, started + TIME_LIMIT, &stop);
-            (Scan { total, amounts: ids.into_iter().zip(amounts).collect() }, started.elapsed())
+            let headroom = (unit == Unit::Bytes).then(|| pool_headroom(&engine));
+            (Scan { total, amounts: ids.into_iter().zip(amounts).chain(headroom).collect() }, started.elapsed())
         });
         Self { unit, job, _stop: guard }
     }
+}
+
+/// The unused space in the btrfs image for standby copies, which no directory shows.
+fn pool_headroom(engine: &Engine) -> (ConsumerId, Amount) {
+    let id = ConsumerId { kind: DiskConsumerKind::PoolHeadroom, name: String::new(), task_id: String::new() };
+    (id, Amount { used: engine.volumes().pool_headroom(), ..Amount::default() })
 }
 
 /// The consumers on the disk of the data directory.
@@ -141,7 +146,8 @@ fn measure_all(paths: &[PathBuf], unit: Unit, deadline: Instant, stop: &Cancella
     amounts
 }
 
-/// Follows no link below `path`, and stays on its file system. What can't be read is left out.
+/// Follows no link below `path`, and stays on its file system. What can't be read is left out. A tree
+/// that is deeper than [`MAX_DEPTH`] is measured partially.
 fn measure(path: &Path, unit: Unit, must_stop: &dyn Fn() -> bool) -> Amount {
     let mut amount = Amount::default();
     let Ok(top) = open(path, DIRECTORY, Mode::empty()) else { return amount };
@@ -166,7 +172,7 @@ fn measure(path: &Path, unit: Unit, must_stop: &dyn Fn() -> bool) -> Amount {
             continue;
         }
         let inner: Option<OwnedFd> = openat(parent, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty()).ok();
-        if levels.len() < MAX_DEPTH {
+        if levels.len() <= MAX_DEPTH {
             levels.extend(inner.and_then(|inner| Dir::new(inner).ok()));
         } else {
             amount.is_partial = true;
@@ -211,6 +217,19 @@ mod tests {
         let bytes = measure(volume.path(), Unit::Bytes, &|| false);
         assert_eq!((bytes.used >> 20, bytes.is_partial), (1, false));
         assert_eq!(measure(volume.path(), Unit::Inodes, &|| false), Amount { used: 5, is_partial: false });
+        Ok(())
+    }
+
+    #[test]
+    fn a_tree_is_measured_partially_only_beyond_the_depth_limit() -> anyhow::Result<()> {
+        let volume = tempfile::tempdir()?;
+        let deepest = volume.path().join("d/".repeat(MAX_DEPTH));
+        fs::create_dir_all(&deepest)?;
+        fs::write(deepest.join("file"), "")?;
+        let inodes = || measure(volume.path(), Unit::Inodes, &|| false);
+        assert_eq!(inodes(), Amount { used: u64::try_from(MAX_DEPTH)? + 1, is_partial: false });
+        fs::create_dir(deepest.join("deeper"))?;
+        assert!(inodes().is_partial);
         Ok(())
     }
 

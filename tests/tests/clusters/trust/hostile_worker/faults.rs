@@ -43,6 +43,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
         consumer(v1::DiskConsumerKind::WritableLayer, String::new(), scene.db.task.clone()),
         consumer(v1::DiskConsumerKind::Logs, error(), String::new()),
         consumer(v1::DiskConsumerKind::Volume, error(), String::new()),
+        consumer(v1::DiskConsumerKind::PoolHeadroom, error(), String::new()),
         consumer(v1::DiskConsumerKind::Volume, "a".into(), String::new()),
     ];
     let huge = Kind::Network(v1::NetworkFault { error: "a".repeat(3 << 19) });
