@@ -101,25 +101,35 @@ fn is_named(container: &ContainerInfo, wanted: &str) -> bool {
         || SERVICE_LABELS.into_iter().any(service)
 }
 
-/// Runs a command with the container's shell.
+/// Runs a command with the container's shell. A timeout, `stop` or dropping the future kills the command and its child
+/// processes.
 ///
 /// # Errors
 /// It can't be started, or ends with another exit code than 0. The text has the end of its output.
-pub(crate) async fn run(engine: &Engine, container: &str, command: &str) -> Result<(), CommandError> {
+pub(crate) async fn run(
+    engine: &Engine,
+    container: &str,
+    command: &str,
+    stop: &CancellationToken,
+) -> Result<(), CommandError> {
     let id = create(engine, container, command)?;
+    let guard = engine.containers().guard_exec(&id)?;
     let streams = engine.containers().start_exec(&id, false, true, None, None).await?;
-    let (mut output, mut buffer) = (Vec::new(), vec![0; MAX_OUTPUT]);
-    if let Some(mut streams) = streams {
-        let read = async {
-            while let Ok(count @ 1..) = streams.read(&mut buffer).await {
-                output.extend_from_slice(&buffer[..count]);
-                output.drain(..output.len().saturating_sub(MAX_OUTPUT));
-            }
-        };
-
-        tokio::time::timeout(TIMEOUT, read).await.map_err(|_| CommandError::Timeout)?;
-    }
+    let streams = streams.ok_or(CommandError::Interrupted)?;
+    let output = stop.run_until_cancelled(tokio::time::timeout(TIMEOUT, end_of_output(streams))).await;
+    guard.kill().await;
+    let output = output.ok_or(CommandError::Interrupted)?.map_err(|_| CommandError::Timeout)?;
     check_exit(engine, &id, &output).await
+}
+
+/// Reads all output, and returns its last bytes.
+async fn end_of_output(mut streams: ExecStreams) -> Vec<u8> {
+    let (mut output, mut buffer) = (Vec::new(), vec![0; MAX_OUTPUT]);
+    while let Ok(count @ 1..) = streams.read(&mut buffer).await {
+        output.extend_from_slice(&buffer[..count]);
+        output.drain(..output.len().saturating_sub(MAX_OUTPUT));
+    }
+    output
 }
 
 fn create(engine: &Engine, container: &str, command: &str) -> Result<String> {
@@ -147,6 +157,7 @@ pub(crate) fn capture(
     store: impl FnOnce(&mut dyn Read) -> io::Result<()>,
 ) -> Result<(), CommandError> {
     let (id, runtime) = (create(engine, container, command)?, Handle::current());
+    let guard = engine.containers().guard_exec(&id)?;
     let streams = runtime.block_on(engine.containers().start_exec(&id, false, false, None, None))?;
     let streams = streams.ok_or(CommandError::Interrupted)?;
     let (deadline, stop) = (Instant::now() + TIMEOUT, stop.clone());
@@ -154,7 +165,10 @@ pub(crate) fn capture(
     let mut output = Frames { streams, received, content, errors: Vec::new(), deadline, stop };
     // An archive may have padding after its end.
     let stored = store(&mut output).and_then(|()| io::copy(&mut output, &mut io::sink()));
-    match (runtime.block_on(check_exit(engine, &id, &output.errors)), stored) {
+    // Checked first, so that the exit code of the kill does not hide why the output was not stored.
+    let exit = runtime.block_on(check_exit(engine, &id, &output.errors));
+    runtime.block_on(guard.kill());
+    match (exit, stored) {
         (Ok(()) | Err(CommandError::Interrupted), Err(error)) => Err(error.into()),
         (exit, _) => exit,
     }

@@ -50,7 +50,7 @@ mod records;
 mod volumes;
 
 pub use container::build::{BuildStep, StepLimits};
-pub use container::exec::{ExecConfig, ExecInfo, ExecStreams};
+pub use container::exec::{ExecConfig, ExecGuard, ExecInfo, ExecStreams};
 pub use container::files::{FileChange, PathStat};
 pub use container::health::HEALTH_LABEL;
 pub use container::logs::ContainerLog;

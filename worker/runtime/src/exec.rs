@@ -6,8 +6,9 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
@@ -18,6 +19,11 @@ use crate::spec::ContainerSpec;
 
 /// The longest that the helper may take to read its request, when CPUs are busy.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long killed processes may take to exit. One that waits for a disk exits later.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval of checks for killed processes.
+const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Bytes of the reason why a program can't be executed.
 const MAX_REASON: u64 = 4096;
@@ -158,6 +164,17 @@ impl Exec {
         self.helper.id().map(|helper| ExecProcess { helper })
     }
 
+    /// Kills the program and its child processes, except those that have created a session of their own.
+    pub async fn kill(&mut self) {
+        let Some(process) = self.process() else { return };
+        if let Some(program) = process.pid().and_then(Pid::from_raw) {
+            let _ = tokio::task::spawn_blocking(move || kill_session(program)).await;
+        } else if let Some(helper) = Pid::from_raw(process.helper.cast_signed()) {
+            // A program that is forked right now is in the group of its helper.
+            let _ = kill_process_group(helper, Signal::KILL);
+        }
+    }
+
     /// Waits until the program has ended. Returns its exit code, 128 + signal, 126 or 127 if the program can't be
     /// executed, or 125 if the container could not be entered. The future can be dropped and the call repeated.
     pub async fn wait(&mut self) -> io::Result<i32> {
@@ -165,4 +182,29 @@ impl Exec {
         let status = self.helper.wait().await?;
         Ok(status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(255))
     }
+}
+
+/// Kills the session of `leader`, and blocks until its processes have exited.
+fn kill_session(leader: Pid) {
+    // It may not have created its session yet.
+    let _ = kill_process(leader, Signal::KILL);
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    loop {
+        let groups = process_groups(leader);
+        for group in &groups {
+            let _ = kill_process_group(*group, Signal::KILL);
+        }
+        if groups.is_empty() || Instant::now() >= deadline {
+            return;
+        }
+        std::thread::sleep(KILL_INTERVAL);
+    }
+}
+
+/// The group of each live process in a session. Programs such as `timeout` create groups of their own.
+fn process_groups(session: Pid) -> Vec<Pid> {
+    let processes = procfs::process::all_processes().into_iter().flatten();
+    let stats = processes.filter_map(|process| process.ok()?.stat().ok());
+    let members = stats.filter(|stat| stat.session == session.as_raw_nonzero().get() && stat.state != 'Z');
+    members.filter_map(|stat| Pid::from_raw(stat.pgrp)).collect()
 }

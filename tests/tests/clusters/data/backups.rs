@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -130,6 +131,36 @@ fn a_schedule_follows_its_volume_if_a_manager_has_seen_it() -> Result<()> {
     })?;
     ensure!(cluster.lab.exec("n1", "sh")?.args(["-c", &advice]).status()?.success());
     ensure!(!labels_on(&first, "keep:3")?.contains("suspended"));
+    cluster.down()
+}
+
+#[test]
+fn an_abandoned_command_is_killed_before_the_command_after_it() -> Result<()> {
+    let cluster = Cluster::up("backup-abandoned", 1, 1)?;
+    cluster.load_shell("n1")?;
+    let temp = tempfile::tempdir()?;
+    let path = |name: &str| temp.path().join(name).display().to_string();
+    let (target, env) = (path("repository"), path("backup.env"));
+    fs::write(&env, "RESTIC_PASSWORD=password\n")?;
+    let run = "run --detach --name db --volume data:/data busybox sleep 1000";
+    cluster.skep("n1", &run.split(' ').collect::<Vec<_>>())?;
+    let data = content(&cluster, "n1", "data")?;
+    // A zombie has no command line.
+    let after = "cat /proc/[0-9]*/cmdline > /data/list; mv /data/list /data/processes";
+    let backup = ["volume", "backup", "data", &target, "--env-file", &env, "--after", after];
+    let command = "sleep 4321 & touch /data/started; while :; do echo chatty; sleep 1; done";
+
+    for flag in ["--before", "--dump"] {
+        let mut client = cluster.lab.exec("n1", "skep")?.args(backup).args([flag, command]).process_group(0).spawn()?;
+        eventually("the start of the command", || Ok(fs::remove_file(data.join("started"))?))?;
+        let interrupt = format!("kill -s KILL -- -{}", client.id());
+        ensure!(Command::new("sh").args(["-c", &interrupt]).status()?.success(), "the client was not interrupted");
+        client.wait()?;
+        let processes = eventually("the command after the backup", || Ok(fs::read_to_string(data.join("processes"))?))?;
+        ensure!(processes.contains("1000") && !processes.contains("4321"), "{flag}: {processes:?}");
+        eventually("the next backup", || cluster.skep("n1", &backup))?;
+        fs::remove_file(data.join("processes"))?;
+    }
     cluster.down()
 }
 

@@ -3,20 +3,17 @@
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_common::labels::BackupPlan;
 use skep_engine::{Error, Result};
 use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
 
 use super::{Backups, Busy, Secrets, Work, location, now_ns};
 use crate::history::{History, PendingCommand, Run};
 use crate::repository::{Context, Location, Repository, Snapshot, Summary};
 use crate::{command, output};
-
-/// How long a cancelled backup waits for the command before it. The volume is busy in this time.
-const BEFORE_GRACE: Duration = Duration::from_secs(120);
 
 /// Why a backup is made. `save`: see [`Backups::back_up`].
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -112,7 +109,8 @@ impl Backups {
 
     /// Runs the command after a backup. It stays pending only if the daemon's stop may have interrupted it.
     async fn run_after(&self, volume: &str, container: &str, command: &str) -> Result<()> {
-        let result = command::run(&self.0.engine, container, command).await;
+        let never_cancelled = CancellationToken::new();
+        let result = command::run(&self.0.engine, container, command, &never_cancelled).await;
         let mut stored = Ok(());
         if result.is_ok() || !self.0.stop.is_cancelled() {
             stored = self.change_history(volume, |history| history.pending = None).await;
@@ -174,23 +172,12 @@ impl Backups {
             let pending = PendingCommand { command, container_id, container, target };
             self.change_history(volume, |history| history.pending = Some(pending)).await?;
         }
-        let before = async {
-            match container.as_ref().filter(|_| !plan.before.is_empty()) {
-                Some(container) => command::run(&self.0.engine, container, &plan.before).await,
-                None => Ok(()),
-            }
+        let before = match container.as_ref().filter(|_| !plan.before.is_empty()) {
+            Some(container) => command::run(&self.0.engine, container, &plan.before, &context.stop).await,
+            None => Ok(()),
         };
-        let interrupted = || Err(command::CommandError::Interrupted);
-        // The command goes on in its container, and the second command must not overtake it.
-        let abandoned = async {
-            context.stop.cancelled().await;
-            self.0.stop.run_until_cancelled(tokio::time::sleep(BEFORE_GRACE)).await;
-        };
-        let before = tokio::select! {
-            result = before => Some(result).filter(|_| !context.stop.is_cancelled()),
-            () = abandoned => None,
-        };
-        let result = match before.unwrap_or_else(interrupted) {
+        let before = if context.stop.is_cancelled() { Err(command::CommandError::Interrupted) } else { before };
+        let result = match before {
             Ok(()) => self.read_volume(volume, plan.clone(), container.clone(), to, context).await,
             Err(error) => Err(Error::Conflict(format!(
                 "volume {volume} was not backed up: the command before it failed: {error}"

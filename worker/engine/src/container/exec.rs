@@ -17,7 +17,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 use tokio::task::coop::cooperative;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::container::{Containers, stream_thread};
 use crate::error::{Error, Result};
@@ -41,6 +41,8 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(3600);
 const PROCESS_START_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a question about an ended program waits for the confirmation of its relay, which needs a new connection.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long [`ExecGuard::kill`] waits. The processes of a paused container may exit only when it continues.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of checks for the process id, and for that confirmation.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Bytes read from a program at once, and the size of its pipes. The kernel provides this memory only when it is used.
@@ -87,6 +89,21 @@ pub struct ExecInfo {
     pub relay: Option<String>,
 }
 
+/// Kills a program and its child processes when it is dropped. Has no effect once the program has exited.
+#[derive(Debug)]
+pub struct ExecGuard {
+    kill: DropGuard,
+    exited: CancellationToken,
+}
+
+impl ExecGuard {
+    /// Like dropping the guard, but waits until the processes have exited.
+    pub async fn kill(self) {
+        drop(self.kill);
+        let _ = tokio::time::timeout(KILL_TIMEOUT, self.exited.cancelled()).await;
+    }
+}
+
 #[derive(Debug)]
 struct ExecEntry {
     container: Arc<LocalContainer>,
@@ -95,9 +112,22 @@ struct ExecEntry {
     terminal: Mutex<Option<OwnedFd>>,
     /// The process of the program while it runs.
     process: Mutex<Option<ExecProcess>>,
+    /// Cancelled to kill the program.
+    kill: CancellationToken,
+    /// Cancelled when the program has exited. Its output may not be sent yet.
+    exited: CancellationToken,
 }
 
 impl ExecEntry {
+    /// Waits for the exit code of the program, and kills it on request.
+    async fn wait(&self, exec: &mut Exec) -> i32 {
+        let _exited = self.exited.clone().drop_guard();
+        if self.kill.run_until_cancelled(exec.wait()).await.is_none() {
+            exec.kill().await;
+        }
+        exec.wait().await.unwrap_or(EXIT_UNKNOWN)
+    }
+
     /// Records the end of the program. Returns the id of the exec instance.
     fn ended(&self, exit_code: i32) -> String {
         *self.terminal.lock() = None;
@@ -174,9 +204,20 @@ impl Containers {
             info: Mutex::new(info),
             terminal: Mutex::default(),
             process: Mutex::default(),
+            kill: CancellationToken::new(),
+            exited: CancellationToken::new(),
         })?;
         self.emit(&container, Action::ExecCreate { exec_id: id.clone(), command });
         Ok(id)
+    }
+
+    /// Ties the program of an exec instance to the returned guard.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub fn guard_exec(&self, id: &str) -> Result<ExecGuard> {
+        let entry = self.0.execs.find(id)?;
+        Ok(ExecGuard { kill: entry.kill.clone().drop_guard(), exited: entry.exited.clone() })
     }
 
     /// Returns the state of an exec instance.
@@ -298,7 +339,7 @@ impl Containers {
         self.emit(&entry.container, Action::ExecStart { exec_id: id.to_owned(), command: shown(&wanted.args) });
         let containers = self.clone();
         self.0.jobs.tasks.spawn(async move {
-            let finished = finish(async { exec.wait().await.unwrap_or(EXIT_UNKNOWN) }, output, late);
+            let finished = finish(entry.wait(&mut exec), output, late);
             // The API may answer for longer than the engine runs, and Docker's client takes a missing exit code for 0.
             let Some((exit_code, ours)) = containers.0.jobs.stop.run_until_cancelled(finished).await else {
                 return drop(entry.ended(EXIT_KILLED));
