@@ -28,7 +28,7 @@ const MAX_REQUEST_ID: usize = 100;
 /// The most images in a fault, as honest nodes report.
 const MAX_DAMAGED_IMAGES: usize = 32;
 /// The most consumers of a disk, as honest nodes report.
-const MAX_DISK_CONSUMERS: usize = 6;
+const MAX_DISK_CONSUMERS: usize = 9;
 /// The most deregistered tasks for which a router waits.
 const MAX_BUSY_TASKS: usize = 1000;
 /// The most nodes in each list of a fault of the overlay network.
@@ -281,16 +281,17 @@ mod tests {
         };
         let disk = |consumers| Kind::Disk(DiskFault { consumers, ..DiskFault::default() });
         let volume = consumer(DiskConsumerKind::Volume, "db", "");
-        let sent = vec![
+        let mut sent = vec![
             consumer(DiskConsumerKind::Volume, "a; rm -rf /", ""),
             consumer(DiskConsumerKind::Logs, "\x1b[2J", ""),
             consumer(DiskConsumerKind::WritableLayer, "", "unknown"),
             consumer(DiskConsumerKind::PoolHeadroom, "db", ""),
             DiskConsumer { kind: 99, ..volume.clone() },
-            volume.clone(),
-            consumer(DiskConsumerKind::Volume, "one-too-many", ""),
         ];
-        assert_eq!(checked_fault(disk(sent), &source), Some(disk(vec![volume])));
+        let valid = vec![volume; MAX_DISK_CONSUMERS - sent.len()];
+        sent.extend(valid.clone());
+        sent.push(consumer(DiskConsumerKind::Volume, "one-too-many", ""));
+        assert_eq!(checked_fault(disk(sent), &source), Some(disk(valid)));
         let headroom = consumer(DiskConsumerKind::PoolHeadroom, "", "");
         let sent = vec![consumer(DiskConsumerKind::Volume, "db", "task"), headroom.clone()];
         assert_eq!(checked_fault(disk(sent), &source), Some(disk(vec![headroom])));
