@@ -16,6 +16,10 @@ pub const DUE_TO_FAILED_TASK: Phrase = Phrase("due to failure or early terminati
 pub const DUE_TO_MISSING_IMAGE: Phrase = Phrase("because the image is missing on node");
 /// In the error of a task: its process has run, and has failed.
 pub const NON_ZERO_EXIT: Phrase = Phrase("non-zero exit");
+/// In the error of a task without a node: its constraints exclude nodes.
+pub const CONSTRAINTS_NOT_SATISFIED: Phrase = Phrase("scheduling constraints not satisfied");
+/// In the error of a task without a node: nodes have no room for its reservations.
+pub const INSUFFICIENT_RESOURCES: Phrase = Phrase("insufficient resources");
 /// In a refusal: the object has changed since the client read it.
 pub const OUT_OF_SEQUENCE: Phrase = Phrase("update out of sequence");
 /// In the error of a start: no directory of `PATH` has the command.

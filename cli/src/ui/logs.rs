@@ -156,6 +156,7 @@ pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Fl
     let mut origins =
         Origins { client, names: NameCache::new(client, !flags.no_resolve), known: BTreeMap::new(), flags };
     let (mut waiting, mut notes) = (Waiting::default(), Vec::new());
+    let mut has_lines = false;
     loop {
         let next = match if raw.follow { waiting.deadline() } else { waiting.since.map(|_| Instant::now() + SLOW_NODE) }
         {
@@ -170,8 +171,12 @@ pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Fl
                 // On a terminal, the lines would push it out of sight.
                 if raw.follow { write(Output::Note, note.as_bytes())? } else { notes.push(note) }
             }
-            Ok(Some((Ok(frame), _, true))) => write(frame.output, &frame.bytes)?,
+            Ok(Some((Ok(frame), _, true))) => {
+                has_lines = true;
+                write(frame.output, &frame.bytes)?;
+            }
             Ok(Some((Ok(frame), _, false))) => {
+                has_lines = true;
                 let line = origins.line(&frame, prefixed.timestamps).await;
                 if is_sorted { waiting.push(line) } else { write(line.stream, line.plain().as_bytes())? }
             }
@@ -183,6 +188,9 @@ pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Fl
         }
     }
     waiting.print(raw.timestamps)?;
+    if let Some(pattern) = flags.grep.as_ref().filter(|_| !has_lines && failed.is_empty()) {
+        notes.insert(0, format!("no log line matches \"{pattern}\""));
+    }
     notes.iter().try_for_each(|note| write(Output::Note, note.as_bytes()))?;
     output::join_errors(failed)
 }

@@ -175,7 +175,7 @@ table! {
     /// service: several of them may write to their directories of the node at a time.
     VOLUME_SHARED: bool = "skep.volume.shared", on [Volume, ServiceContainer], default false;
     /// Keeps a copy of a service's volume on a second node. It takes over when the first one is lost: by itself, or
-    /// after `skep volume recover`. That loses the last seconds of writes, and commits are slower.
+    /// after `skep volume recover`. That loses the last seconds of writes, and slows down database writes.
     VOLUME_STANDBY: Option<Failover> = "skep.volume.standby", on [Volume];
     /// The repository for backups of the volume: the path of a directory, or `s3://BUCKET/PATH`.
     BACKUP_TARGET: Option<String> = "skep.backup.target", on [Volume];

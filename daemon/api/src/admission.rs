@@ -63,7 +63,7 @@ fn repositories(spec: &ServiceSpec) -> BTreeSet<String> {
 pub(crate) fn not_found(image: &str, why: &ApiError) -> ApiError {
     let why = why.message.lines().next().unwrap_or_default();
     ApiError::bad_request(Hinted::new(
-        format!("image {image} was not found, and a token can only name one that exists: {why}"),
+        format!("image {image} was not found: {why}"),
         "build or push it first; for a private registry, log in and use --with-registry-auth",
     ))
 }

@@ -15,9 +15,11 @@ use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
 use skep_common::phrases::NodeProblem;
-use skep_proto::id::{NodeId, OwnedNodeId};
+use skep_proto::id::{NodeId, OwnedNodeId, VolumeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{DownCause, Node, NodeChange, NodeState, NodeStatus, PortAnswer, Task, TaskChange, TaskState};
+use skep_proto::v1::{
+    DownCause, Mount, Node, NodeChange, NodeState, NodeStatus, PortAnswer, Task, TaskChange, TaskState,
+};
 use skep_state::State;
 
 use crate::defaults;
@@ -390,12 +392,24 @@ pub fn node_problem(state: &State, task: &Task) -> Option<String> {
     let (name, message) = (node.name(), &node.status().message);
     match node_state(node) {
         NodeState::Down if task.slot == 0 => Some(format!("node {name} is down: {message}")),
-        NodeState::Down => Some(format!(
-            "node {name} is down: {message}; the volumes of this task are there: bring the node back, or remove it from the \
-             swarm if it is lost"
-        )),
+        NodeState::Down => {
+            let advice = advice_for_down_node(state, task);
+            Some(format!("node {name} is down: {message}; the volumes of this task are there: {advice}"))
+        }
         NodeState::Disconnected => Some(format!("node {name} is disconnected: {message}")),
         NodeState::Ready | NodeState::Unknown => None,
+    }
+}
+
+/// What to do about a task whose volumes are on a node that is down. Never suggests removing the primary of a standby.
+pub fn advice_for_down_node(state: &State, task: &Task) -> &'static str {
+    let wants_standby = |mount: &Mount| {
+        state.volume(VolumeId::new(&mount.source)).is_some_and(|volume| volume.wanted_failover().is_some())
+    };
+    if state.spec_of(task).is_some_and(|spec| spec.container().mounts.iter().any(wants_standby)) {
+        "bring the node back, or let the standby take over"
+    } else {
+        "bring the node back, or remove it from the swarm if it is lost"
     }
 }
 

@@ -13,6 +13,10 @@ const MAX_EFFECTS: usize = 4;
 /// `width`: that of the terminal. `all`: no condition is left out.
 pub(super) fn report(report: &HealthReport, width: usize, all: bool) -> String {
     let mut text = String::new();
+    if !report.current {
+        text += &changes::wrap("This is the manager's last known state, and may be out of date.", width, "");
+        text.push('\n');
+    }
     if report.selected.is_empty() {
         text += &totals(&report.totals, report.current);
         if report.healthy && report.conditions.is_empty() {
@@ -24,12 +28,10 @@ pub(super) fn report(report: &HealthReport, width: usize, all: bool) -> String {
         text += &format!("{} {} is {state}\n", selected.object.kind, selected.object.name);
     }
     text += &conditions(report, width, all);
-    if !report.current {
-        text += &changes::wrap("The rest is this manager's last known state, and may be out of date.", width, "");
-        text.push('\n');
-    }
-    for (service, tasks) in report.selected.iter().flat_map(|selected| &selected.tasks) {
-        text += &format!("- {} of service {service}\n", human::count(*tasks, "task"));
+    for node in &report.selected {
+        for (service, tasks) in &node.tasks {
+            text += &format!("{} runs {} of service {service}\n", node.object.name, human::count(*tasks, "task"));
+        }
     }
     if let Some(last) = &report.last_failure {
         let command = format!("skep service failures {}", last.service);
@@ -163,6 +165,6 @@ and 2 more: skep status --all
         assert!(report(&with(Vec::new()), 80, false).ends_with("1 running task\neverything is healthy\n"));
         let old = HealthReport { current: false, ..with(vec![condition("this manager has no quorum", "", None)]) };
         let text = report(&old, 80, false);
-        assert!(text.starts_with("last known: 3 nodes") && text.ends_with("may be out of date.\n"), "{text}");
+        assert!(text.contains("may be out of date.\nlast known: 3 nodes"), "{text}");
     }
 }

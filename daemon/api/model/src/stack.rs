@@ -171,6 +171,8 @@ pub struct DeployAnswer {
     pub unchanged: u64,
     /// What else the user should know.
     pub notes: Vec<String>,
+    /// The notes that put data at risk, and so need confirmation.
+    pub risks: Vec<String>,
     /// If nothing changes: what is wrong with the services as they are.
     pub problems: Vec<String>,
 }

@@ -67,6 +67,7 @@ pub(super) fn answer_out(answer: v1::DeployStackResponse) -> DeployAnswer {
         changes: answer.changes.into_iter().map(change_out).collect(),
         unchanged: answer.unchanged,
         notes: answer.notes,
+        risks: answer.risks,
         problems: answer.problems,
     }
 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use skep_common::Hinted;
 use skep_common::reach::is_node_only;
 use skep_domain::tags::registry_host;
 use skep_proto::image::{self, tagged_name};
@@ -96,8 +97,13 @@ impl Owners<'_> {
     pub(super) fn check_image(&self, wanted: &ContainerSpec) -> Result<ImageSource, Denial> {
         skep_domain::interrupt::checkpoint();
         let (name, digest) = (repository(&wanted.image), image::digest(wanted));
-        if wanted.image.trim().chars().all(|c| c.is_ascii_hexdigit()) && !wanted.image.is_empty() || name == "sha256" {
-            return Err(Denial::reserved(format_args!("the image id {}", wanted.image), "use a name with a tag"));
+        let given = wanted.image.trim();
+        if name == "sha256" {
+            return Err(Denial::reserved(format_args!("the image ID {given}"), "use a name with a tag"));
+        }
+        if given.chars().all(|c| c.is_ascii_hexdigit()) && !wanted.image.is_empty() {
+            let hint = format!("if it is a name, write {given}:latest");
+            return Err(Denial::Forbidden(Hinted::new(format!("{given} looks like an image ID"), hint)));
         }
         let is_granted = self.is_granted(GrantKind::Image, |pattern| matches(pattern, &name));
         let is_same = |other: &ContainerSpec| {

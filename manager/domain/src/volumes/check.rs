@@ -100,7 +100,7 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
                 continue;
             };
             let obstacle = standby_obstacle(state, consumer, mount, failover).map(finding);
-            let price = "has a standby copy: commits are slower, and a failover loses the last seconds";
+            let price = "has a standby copy: database writes are slower, and a failover loses the last seconds";
             findings
                 .notes
                 .push(obstacle.clone().unwrap_or_else(|| finding(format!("volume {} {price}", mount.source))));

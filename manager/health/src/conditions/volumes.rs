@@ -136,7 +136,8 @@ fn last_move(
                 .critical()
                 .hint(format!("on {target}: skep info")),
             false if moving.is_conversion() => {
-                finding(ConditionKind::Moving, "is being converted for replication").notice()
+                let purpose = if moving.to_subvolume { "for replication" } else { "to run without a standby" };
+                finding(ConditionKind::Moving, &format!("is being converted {purpose}")).notice()
             }
             false if moving.is_failover => finding(
                 ConditionKind::Moving,
@@ -154,7 +155,12 @@ fn last_move(
             until_ns => format!("between {} and {}", second(lost.from_ns), second(until_ns + NS_PER_SECOND)),
         };
         let predicate = format!("failed over from {source}; writes {interval} may be lost");
-        let hint = format!("when {source} is back, its copy is retained under another name: skep volume ls --all");
+        let source_node = state.node(NodeId::new(&last.source_node_id));
+        let hint = match source_node.map(|node| node.status().state()) {
+            Some(NodeState::Ready) => format!("{source} retains its old copy under another name: skep volume ls --all"),
+            Some(_) => format!("when {source} is back, its copy is retained under another name: skep volume ls --all"),
+            None => String::new(),
+        };
         let found = finding(ConditionKind::FailedOver, &predicate).hint(hint).since(last.checked_at());
         let age = now.since(last.checked_at());
         return (age < FAILOVER_SHOWN).then(|| if age < FAILOVER_WARNING { found } else { found.notice() });

@@ -1,11 +1,13 @@
 //! Summarizes how far a service has converged, for clients that wait until it has. Called by the cluster API.
 
 pub mod change;
+pub mod requirements;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_common::phrases::{NO_SUCH_FILE, NOT_IN_PATH, PERMISSION_DENIED};
 use skep_domain::facts::is_stuck;
 use skep_domain::nodes::{is_silent, node_state};
 use skep_domain::rollout::{self, Rollout};
@@ -27,6 +29,15 @@ use crate::orchestrate::unplaced::unplaced_tasks;
 const MAX_TASKS: usize = 20;
 /// The shortest restart delay that a message mentions.
 const LONG_DELAY: Duration = Duration::from_secs(60);
+
+/// Whether a task ended before its process ran, for example without its image, its bind source or its command.
+pub fn failed_to_start(task: &Task) -> bool {
+    let error = &task.status().error;
+    // The errors of a process that ran have this prefix, and may quote the output of a health check.
+    let has_run = error.starts_with("task: ");
+    let lacks_command = [NOT_IN_PATH, NO_SUCH_FILE, PERMISSION_DENIED].iter().any(|phrase| phrase.is_in(error));
+    task.observed() == TaskState::Rejected || (task.has_failed() && !has_run && lacks_command)
+}
 
 /// A remark about a restart delay that is so long that users would suspect a fault.
 pub fn long_delay(task: &Task) -> Option<String> {

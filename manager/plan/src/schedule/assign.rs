@@ -36,7 +36,8 @@ impl Candidates {
         task: &Task,
         node_id: &NodeId,
     ) -> String {
-        explain::bound(&self.table, self.table.index_of(node_id), group, full, task, predecessor(view, task, node_id))
+        let node = self.table.index_of(node_id);
+        explain::bound(view, &self.table, node, group, full, task, predecessor(view, task, node_id))
     }
 
     pub(super) fn place_group(&mut self, draft: &mut Draft<'_>, view: &State, group: &Group<'_>, full: &[&NetworkId]) {

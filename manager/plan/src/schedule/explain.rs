@@ -4,10 +4,11 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_common::phrases::{CONSTRAINTS_NOT_SATISFIED, INSUFFICIENT_RESOURCES};
 use skep_domain::constraint::Mismatch;
 use skep_domain::defaults::TASKS_PER_NODE;
 use skep_domain::facts::Taint;
-use skep_domain::nodes::node_state;
+use skep_domain::nodes::{advice_for_down_node, node_state};
 use skep_domain::round::draft::Draft;
 use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId};
 use skep_proto::v1::{Availability, NodeState, Task, Wait};
@@ -40,6 +41,7 @@ pub(super) fn block(draft: &mut Draft<'_>, task: &Task, wait: Wait, why: &str) {
 
 /// Why a task that has to run on one node waits. `before`: an earlier task of the same slot that still runs there.
 pub(super) fn bound(
+    view: &State,
     table: &NodeTable,
     node: Option<usize>,
     group: &Group<'_>,
@@ -68,7 +70,7 @@ pub(super) fn bound(
             format!("; another volume or directory would be empty, so let the service run there, or {other_way}")
         }
         Refusal::NotReady if node_state(table.node(at)) != NodeState::Ready => {
-            "; bring the node back, or remove it from the swarm if it is lost".to_owned()
+            format!("; {}", advice_for_down_node(view, task))
         }
         Refusal::NotReady if table.node(at).spec().availability() != Availability::Active => {
             format!("; run `skep node update --availability active {name}`, or {other_way}")
@@ -225,9 +227,9 @@ fn cause(reason: Refusal) -> Cow<'static, str> {
         Refusal::NotReady => "the nodes that match the service are not available for new tasks".into(),
         Refusal::Tainted(taint) => taint.cause().into(),
         Refusal::Tasks => format!("node limit of {TASKS_PER_NODE} tasks reached").into(),
-        Refusal::Resources => "insufficient resources".into(),
+        Refusal::Resources => INSUFFICIENT_RESOURCES.to_string().into(),
         Refusal::Plugin => "missing plugin".into(),
-        Refusal::Constraint => "scheduling constraints not satisfied".into(),
+        Refusal::Constraint => CONSTRAINTS_NOT_SATISFIED.to_string().into(),
         Refusal::Platform => "unsupported platform".into(),
         Refusal::Permission(permission) => format!("the setting allow-services lacks {}", permission.name()).into(),
         Refusal::HostPort => "host-mode port already in use".into(),

@@ -34,6 +34,8 @@ pub(super) struct Preview {
     /// Those of the goal's removals that nothing else uses.
     pub(super) removals: Vec<StackObject>,
     pub(super) notes: Vec<String>,
+    /// The notes that put data at risk.
+    pub(super) risks: Vec<String>,
     /// The notes that are still true when it has ended.
     pub(super) lasting_notes: Vec<String>,
 }
@@ -126,7 +128,7 @@ pub(super) fn run(
     notes.extend(routes::removal_warning(before, &removals));
     notes.extend(awaited_jobs(before, goal, &changes, now));
     notes.extend(changes.iter().filter_map(port_note));
-    Ok(Preview { after, changes, unchanged, removals, notes, lasting_notes })
+    Ok(Preview { after, changes, unchanged, removals, notes, risks: Vec::new(), lasting_notes })
 }
 
 pub(super) fn change(object: &StackObject, action: StackAction) -> StackChange {

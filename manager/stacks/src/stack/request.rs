@@ -296,7 +296,9 @@ fn check_places(
     let notes = findings.notes.iter().filter(|note| preview.changes_service(&note.service));
     let notes: Vec<String> = notes.map(|note| format!("service {}: {}", note.service, note.text)).collect();
     preview.notes.extend(notes);
-    Ok(findings.risks.iter().any(|risk| preview.changes_service(&risk.service)))
+    let risks = findings.risks.iter().filter(|risk| preview.changes_service(&risk.service));
+    preview.risks = risks.map(|risk| format!("service {}: {}", risk.service, risk.text)).collect();
+    Ok(!preview.risks.is_empty())
 }
 
 /// Refuses a service that would write to the data of one that the document lacks, and that stays. It is usually the
@@ -394,6 +396,6 @@ fn adopt(state: &State, stack: &mut Stack, members: &[StackObject], now: UnixTim
     parts.into_iter().map(Action::put).collect()
 }
 
-fn answer(Preview { changes, unchanged, notes, .. }: Preview, decision: DeployDecision) -> DeployStackResponse {
-    DeployStackResponse { decision: decision.into(), changes, unchanged, notes, ..DeployStackResponse::default() }
+fn answer(Preview { changes, unchanged, notes, risks, .. }: Preview, decision: DeployDecision) -> DeployStackResponse {
+    DeployStackResponse { decision: decision.into(), changes, unchanged, notes, risks, ..Default::default() }
 }

@@ -153,7 +153,10 @@ impl Judge<'_> {
             return None;
         }
         let reason = "cause unknown, because the task history limit is 0";
-        let failure = self.failure("is in a crash loop", reason);
+        let failed = self.tasks.iter().copied().filter(|task| task.has_failed());
+        let last = failed.max_by_key(|task| task.meta().updated_ns);
+        let what = if last.is_some_and(progress::failed_to_start) { "can't start" } else { "is in a crash loop" };
+        let failure = self.failure(what, reason);
         #[expect(clippy::cast_precision_loss, reason = "a ratio of counts far below 2^52")]
         let ratio = looping as f64 / self.progress.wanted.max(1) as f64;
         if self.progress.running == 0 || ratio > defaults::update(self.service.spec().update.as_ref()).max_failure_ratio
@@ -184,6 +187,7 @@ impl Judge<'_> {
         let named = unplaced.iter().take(MAX_NAMED).map(|task| format!("{}: {}", task.name, task.error));
         let more = (unplaced.len() > MAX_NAMED).then(|| "and more".to_owned());
         let (name, tasks) = (self.service.name(), named.chain(more).collect::<Vec<_>>().join("; "));
+        let tasks = progress::requirements::explain(self.state, self.service, &tasks);
         // A global service that has never had a task may be meant for nodes that join later.
         Some(if running == 0 && !self.tasks.is_empty() {
             let cause = format!("service {name} can't be scheduled: {tasks}");

@@ -346,7 +346,8 @@ impl Inner {
         let reason = if had_shim {
             "its shim process was killed, or the host was restarted; the container was killed as well"
         } else {
-            "the host was restarted, or the daemon stopped while the container was being created"
+            // A reboot removes the shim's PID file, so this may be a container that ran, or one that was being created.
+            "the container was lost when its host or daemon restarted"
         };
         let exit = Exit { oom_killed, ..Exit::unknown(reason) };
         dirs.write_exit(&exit).map_err(io_error("write", &dirs.exit()))?;

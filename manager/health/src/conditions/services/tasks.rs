@@ -12,7 +12,7 @@ use skep_domain::round::slot_key::SlotKey;
 use skep_domain::services::slots::is_live;
 use skep_domain::verification::{is_available, shown_state};
 use skep_plan::orchestrate::restart::{SHORT_RUN, delay_if_allowed, run_time};
-use skep_plan::progress::long_delay;
+use skep_plan::progress::{failed_to_start, long_delay, requirements};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, RestartCondition, Task, TaskState};
 
@@ -187,7 +187,8 @@ impl ExaminedService<'_> {
         if !is_missed && self.now.since(task.meta().created_at()) < PLACEMENT_GRACE {
             return None;
         }
-        let predicate = format!("can't schedule {} ({}): {}", self.name_of(task), self.count(), task.status().error);
+        let reason = requirements::explain(self.state, self.service, &task.status().error);
+        let predicate = format!("can't schedule {} ({}): {reason}", self.name_of(task), self.count());
         let cause = self.volumes.obstacle(self.service).or_else(|| match task.node_id() {
             Some(node) => self.nodes.obstacle(node),
             None => self.obstacle_of_all_candidates(),
@@ -219,7 +220,10 @@ impl ExaminedService<'_> {
             None => (self.error_since(self.now - LOOP_RUN), "failures"),
         };
         let place = last.map(|task| format!(", last on {}", node_name(self.state, task))).unwrap_or_default();
-        let predicate = format!("is in a crash loop: {} ended {ends} times in a row{place}", self.name_of(live));
+        let predicate = match last.filter(|task| failed_to_start(task)) {
+            Some(task) => format!("can't start on {}", node_name(self.state, task)),
+            None => format!("is in a crash loop: {} ended {ends} times in a row{place}", self.name_of(live)),
+        };
         // The oldest tasks of a long loop are reaped.
         let oldest_kept = slot.ended.iter().take(ends).next_back().map(|task| task.status().at());
         let recorded = Some(live.history().first_short_run_at()).filter(|at| *at != UnixTime::EPOCH);

@@ -202,7 +202,7 @@ fn a_deploy_token_gets_nothing_of_another_stack() {
         ("without a digest", |spec| {
             container(spec).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("shop_pay-app") })
         }),
-        ("image id", |spec| container(spec).image = "3f".into()),
+        ("looks like an image ID", |spec| container(spec).image = "3f".into()),
         ("image", |spec| container(spec).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("ledger") })),
     ]);
 }

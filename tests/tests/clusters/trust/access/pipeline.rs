@@ -84,7 +84,7 @@ impl Pipeline<'_> {
             ("service update --mount-add type=bind,src=/,dst=/host shop_web", "the bind mount of /"),
             ("service update --mount-add src=bank_data,dst=/x shop_web", "a grant for volume"),
             ("service update --image ledger shop_web", "a grant for image"),
-            ("service update --image later shop_web", "can only name one that exists"),
+            ("service update --image later shop_web", "was not found: "),
             ("service update --image 0x7f.1:9/x shop_web", "a grant for image"),
             ("service update --label-add com.docker.stack.namespace=bank shop_web", "for stack bank"),
             ("exec --privileged shop_web true", "a privileged process"),

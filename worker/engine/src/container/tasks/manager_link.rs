@@ -175,7 +175,8 @@ impl ManagerLink {
         );
         let routed_at = task.http_endpoint(record);
         let next = is_needed.then(|| {
-            status(&task.container.id, state, &lifecycle.facts, is_paused, routed_at.as_ref(), task.http_probe.as_ref())
+            let (facts, probe) = (&lifecycle.facts, task.http_probe.as_ref());
+            status(&task.container.id, state, facts, is_paused, &task.ready_at, routed_at.as_ref(), probe)
         });
         if let Some(next) =
             next.as_ref().filter(|next| self.status.as_ref().is_none_or(|last| last.state != next.state))

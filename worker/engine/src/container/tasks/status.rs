@@ -1,5 +1,6 @@
 //! The status of a task, as managers and `service ps` show it.
 
+use std::net::SocketAddr;
 use std::time::SystemTime;
 
 use skep_common::labels::{HTTP_READY, HttpProbe};
@@ -18,6 +19,7 @@ pub(super) fn status(
     state: TaskState,
     facts: &Facts,
     is_paused: bool,
+    ready_at: &[SocketAddr],
     routed_at: Option<&HttpEndpoint>,
     probe: Option<&HttpProbe>,
 ) -> TaskStatus {
@@ -37,7 +39,7 @@ pub(super) fn status(
         (None, TaskState::Failed, None) if oom_killed => format!("task: out of memory; {NON_ZERO_EXIT} ({code})"),
         (None, TaskState::Failed, None) => format!("task: {NON_ZERO_EXIT} ({code})"),
         (None, TaskState::Running, _) => {
-            failed_check.map(|failed_check| failed_check_error(failed_check, routed_at, probe)).unwrap_or_default()
+            failed_check.map(|check| failed_check_error(check, ready_at, routed_at, probe)).unwrap_or_default()
         }
         _ => String::new(),
     };
@@ -91,14 +93,18 @@ pub(super) fn status(
 
 fn failed_check_error(
     failed_check: FailedCheck,
+    ready_at: &[SocketAddr],
     routed_at: Option<&HttpEndpoint>,
     probe: Option<&HttpProbe>,
 ) -> String {
-    let routed: Vec<String> = routed_at.iter().flat_map(|at| at.addresses()).map(|at| at.port().to_string()).collect();
-    let (ports, http_port) = match &routed[..] {
-        [] => ("its published ports".to_owned(), None),
-        [port] => (format!("port {port} of its route"), Some(port)),
-        _ => (format!("one of the ports {} of its routes", routed.join(", ")), None),
+    let addresses = routed_at.map_or_else(|| ready_at.to_vec(), HttpEndpoint::addresses);
+    let mut expected: Vec<String> = addresses.iter().map(|at| at.port().to_string()).collect();
+    expected.dedup();
+    let ports = match (routed_at, &expected[..]) {
+        (_, []) => "its published ports".to_owned(),
+        (None, _) => format!("target port {}", expected.join(" or ")),
+        (Some(_), [port]) => format!("port {port} of its route"),
+        (Some(_), _) => format!("one of the ports {} of its routes", expected.join(", ")),
     };
     let closed = format!("task: not accepting connections on {ports}");
     let protocol = if routed_at.is_some_and(|at| at.has_tls) { " over TLS" } else { "" };
@@ -108,15 +114,15 @@ fn failed_check_error(
         _ => format!("a request{protocol} on {ports}"),
     };
     let advice = format!("if that is expected, set the label {HTTP_READY} to another path");
-    match (failed_check, http_port) {
+    match (failed_check, &expected[..]) {
         (FailedCheck::ClosedPorts(None), _) => closed,
         (FailedCheck::ClosedPorts(Some(other)), _) if other.ip().is_loopback() => {
             format!("{closed}: it listens on {other}, not 0.0.0.0:{}", other.port())
         }
-        (FailedCheck::ClosedPorts(Some(other)), Some(port)) => {
+        (FailedCheck::ClosedPorts(Some(other)), [port]) => {
             format!("{closed}: it listens on {}, not {port}", other.port())
         }
-        (FailedCheck::ClosedPorts(Some(other)), None) => format!("{closed}: it listens on {}", other.port()),
+        (FailedCheck::ClosedPorts(Some(other)), _) => format!("{closed}: it listens on {}", other.port()),
         (FailedCheck::Error(status), _) => format!("task: {request} returns {status}; {advice}"),
         (FailedCheck::Silence, _) => format!("task: it accepts connections, but {request} gets no response"),
     }
@@ -167,7 +173,7 @@ mod tests {
             (exited, Readiness::Ready, true),
         ] {
             let facts = Facts { container, readiness, ..Facts::default() };
-            let told = status("c", TaskState::Running, &facts, false, None, None);
+            let told = status("c", TaskState::Running, &facts, false, &[], None, None);
             assert_eq!(told.unready, unready, "{facts:?}");
         }
     }
