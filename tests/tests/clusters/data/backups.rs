@@ -136,7 +136,7 @@ fn a_schedule_follows_its_volume_if_a_manager_has_seen_it() -> Result<()> {
 
 #[test]
 fn an_abandoned_command_is_killed_before_the_command_after_it() -> Result<()> {
-    let cluster = Cluster::up("backup-abandoned", 1, 1)?;
+    let cluster = Cluster::up("backup-stop", 1, 1)?;
     cluster.load_shell("n1")?;
     let temp = tempfile::tempdir()?;
     let path = |name: &str| temp.path().join(name).display().to_string();
