@@ -436,6 +436,7 @@ pub fn client(name: &str) -> Option<PathBuf> {
 }
 
 /// Whether the kernel has btrfs. If not, the calling test is reported as `UNTESTED`.
+#[expect(clippy::print_stderr, reason = "`make test` collects these lines")]
 pub fn has_btrfs() -> Result<bool> {
     let has_module =
         || std::process::Command::new("modprobe").args(["-n", "btrfs"]).status().is_ok_and(|status| status.success());

@@ -24,7 +24,7 @@ use crate::verification;
 pub const PERIOD: Duration = Duration::from_secs(10);
 /// How far the metrics have to reach back.
 pub const HISTORY: Duration = SHRINK_AFTER.saturating_add(MAX_AGE);
-/// A goal above this share of a CPU limit can't be exceeded by [`TOLERANCE`].
+/// A goal above this share of a CPU limit can't be exceeded by `TOLERANCE`.
 pub const MAX_PERCENT_OF_LIMIT: u32 = 90;
 
 /// A service grows if its load has been too high in each period of this time.

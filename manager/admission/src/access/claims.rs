@@ -243,7 +243,7 @@ impl Owners<'_> {
     }
 }
 
-/// Tells a node which volumes of a token's task must be plain ones of its stack. [`Owners::check_volume`] knows only
+/// Tells a node which volumes of a token's task must be plain ones of its stack. `Owners::check_volume` knows only
 /// the volumes that nodes have reported until the request, and each task mounts what has the name at its start.
 pub fn restrict_volumes(state: &State, service: &Service, task: &mut TaskSpec) {
     let Some(stack) = service.spec().annotations().stack().filter(|_| service.of_token) else { return };

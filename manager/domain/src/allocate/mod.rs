@@ -204,7 +204,7 @@ pub struct DirtyTasks {
     pub last: Option<Baseline>,
 }
 
-/// Like [`tasks`], unless nothing has changed since an attempt without a result.
+/// Like `tasks`, unless nothing has changed since an attempt without a result.
 pub fn changed_tasks(draft: &mut Draft<'_>, dirty: &mut DirtyTasks, pools: &mut Pools) {
     if draft.state.address_queues().next().is_none() {
         dirty.last = None;

@@ -59,6 +59,11 @@ impl SlotSet {
         self.len
     }
 
+    /// Whether the set has no slot.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
     /// Adds slots that are not in the set. Quickest in ascending order.
     pub fn add<'a>(&mut self, keys: impl IntoIterator<Item = SlotKey<'a>>) {
         let mut keys = keys.into_iter().peekable();

@@ -10,7 +10,7 @@ const CHECK_INTERVAL: usize = 4096;
 
 /// How far the match of a line has come. After a result, it is ready for the next line of the same automaton.
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct MatchProgress {
     /// The position in the line.
     at: usize,
     /// The states at that position.
@@ -22,8 +22,8 @@ pub(super) struct Progress {
 }
 
 /// Whether a part of `line` matches. `None`: the deadline has passed, and a call with the same `progress` continues.
-pub(super) fn is_match(automaton: &NFA, line: &[u8], progress: &mut Progress, deadline: Instant) -> Option<bool> {
-    let Progress { at: paused_at, current, round, visited } = progress;
+pub(super) fn is_match(automaton: &NFA, line: &[u8], progress: &mut MatchProgress, deadline: Instant) -> Option<bool> {
+    let MatchProgress { at: paused_at, current, round, visited } = progress;
     visited.resize(automaton.states().len(), 0);
     let (mut next, mut visits) = (Vec::new(), 0);
     for at in std::mem::take(paused_at)..=line.len() {
@@ -86,7 +86,7 @@ mod tests {
         let lines = ["", "a", "aab", "aaa", "ababc", "viel Ärger 500", "VerÄrgert", "ä", "ä b", "x"];
         for pattern in patterns {
             let (automaton, regex) = (NFA::new(pattern).unwrap(), Regex::new(pattern).unwrap());
-            let mut progress = Progress::default();
+            let mut progress = MatchProgress::default();
             for line in lines {
                 let is_match = is_match(&automaton, line.as_bytes(), &mut progress, Instant::now());
                 assert_eq!(is_match, Some(regex.is_match(line)), "{pattern} in {line}");
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_match_pauses_and_continues_within_a_line() {
-        let (automaton, mut progress) = (NFA::new("^x(?:ab)*y").unwrap(), Progress::default());
+        let (automaton, mut progress) = (NFA::new("^x(?:ab)*y").unwrap(), MatchProgress::default());
         for (end, expected) in [("y", true), ("ay", false)] {
             let line = format!("x{}{end}", "ab".repeat(10_000));
             let mut attempts = (0..).map(|_| is_match(&automaton, line.as_bytes(), &mut progress, Instant::now()));

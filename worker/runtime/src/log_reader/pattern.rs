@@ -15,7 +15,7 @@ use regex_syntax::hir::literal::Extractor;
 use regex_syntax::hir::{Hir, HirKind};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::automaton::{self, Progress};
+use super::automaton::{self, MatchProgress};
 
 const MAX_CHARS: usize = 1000;
 /// So many parts of an expression are tried as the start of a text to look for.
@@ -78,7 +78,7 @@ impl Matcher {
         Ok(Self { automaton, library, _memory: memory.try_acquire_many(bytes).map_err(|_| Error::Busy)? })
     }
 
-    fn is_match(&self, line: &[u8], progress: &mut Progress, deadline: Instant) -> Option<bool> {
+    fn is_match(&self, line: &[u8], progress: &mut MatchProgress, deadline: Instant) -> Option<bool> {
         let is_short = line.len().saturating_mul(self.automaton.states().len()) <= MAX_UNCHECKED_WORK;
         let Some((regex, cache)) = self.library.as_ref().filter(|_| is_short) else {
             return automaton::is_match(&self.automaton, line, progress, deadline);
@@ -115,7 +115,7 @@ impl LinePattern {
     }
 
     /// `None`: the deadline has passed, and a call with the same `progress` continues.
-    pub(super) fn matches(&self, line: &[u8], progress: &mut Progress, deadline: Instant) -> Option<bool> {
+    pub(super) fn matches(&self, line: &[u8], progress: &mut MatchProgress, deadline: Instant) -> Option<bool> {
         // A terminal ends its lines with CR LF.
         self.matcher.is_match(line.strip_suffix(b"\r").unwrap_or(line), progress, deadline)
     }
@@ -157,7 +157,7 @@ mod tests {
         let line = format!("{}@example", "ä".repeat(32));
         for (text, expected) in [(r"\w{20}", true), (r"\w{32}", true), (r"\w{100}", false), (r"[\w.-]{1,64}@\w+", true)]
         {
-            let (pattern, mut progress) = (LinePattern::new(text)?, Progress::default());
+            let (pattern, mut progress) = (LinePattern::new(text)?, MatchProgress::default());
             let is_match = (0..).find_map(|_| pattern.matches(line.as_bytes(), &mut progress, Instant::now()));
             assert_eq!(is_match, Some(expected), "{text}");
         }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use skep_budget::{Account, Overrun, thread_time};
 
-use super::automaton::Progress;
+use super::automaton::MatchProgress;
 use super::records::parse;
 use super::{LineGrouping, LinePattern, LogLine};
 use crate::shim::logs::MAX_LINE;
@@ -30,7 +30,7 @@ pub(super) struct Search {
     open: [Fragments; 2],
     waiting: VecDeque<Fragments>,
     /// How far the match of the first waiting line has come.
-    progress: Progress,
+    progress: MatchProgress,
     /// The CPU time since no line was waiting.
     spent: Duration,
 }
