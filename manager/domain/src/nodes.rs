@@ -30,7 +30,7 @@ use crate::round::inputs::{Inputs, LeaderTime};
 const MISSED_HEARTBEATS: u32 = 3;
 /// Number of missed heartbeats after which a node whose daemon accepts connections is slow.
 const SLOW_AFTER_HEARTBEATS: u32 = 10;
-/// Time that managers have to find out whether the host of a node answers. A probe takes about a second, but a
+/// Time that managers have to find out whether a node's host is reachable. A probe takes about a second, but a
 /// leader that is starved or waits for its disk starts it late.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same in periods of heartbeats, which grow with the cluster: probes wait for their turn if many nodes are silent.
@@ -180,7 +180,7 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
     let since_heartbeat = now.since(heartbeat.map_or(inputs.elected_at, |heartbeat| heartbeat.at));
     // A node that has just registered may not have sent a heartbeat to this leader. A change in the future means that
     // the manager that wrote the object has a clock that is ahead.
-    let since_registered = draft.now.checked_since(node.meta().updated_at()).filter(|_| !machine_answers(node));
+    let since_registered = draft.now.checked_since(node.meta().updated_at()).filter(|_| !host_reachable(node));
     let silence = since_registered.map_or(since_heartbeat, |since| since.min(since_heartbeat));
 
     let left = heartbeat.is_some_and(|heartbeat| heartbeat.left);
@@ -198,7 +198,7 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
     let locked_out = inputs.locked_out.get(node.id()).filter(|_| is_silent && !left && answer == PortAnswer::Accepted);
     if let Some((cause, message)) = locked_out.filter(|(_, message)| *message != node.status().message).cloned() {
         let (state, cause) = (NodeState::Down.into(), cause.into());
-        set_status(draft, node, NodeStatus { state, message, machine_answers: true, cause, ..NodeStatus::default() });
+        set_status(draft, node, NodeStatus { state, message, host_reachable: true, cause, ..NodeStatus::default() });
         return Some(now);
     }
     let (state, cause) = match node_state(node) {
@@ -228,7 +228,7 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
         }
         // The host answered until now.
         NodeState::Down
-            if answer == PortAnswer::None && (machine_answers(node) || down_cause(node) == DownCause::OtherSwarm) =>
+            if answer == PortAnswer::None && (host_reachable(node) || down_cause(node) == DownCause::OtherSwarm) =>
         {
             (NodeState::Down, DownCause::Silence)
         }
@@ -248,7 +248,7 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
 
 /// Stores the condition of a node. Returns whether its state changed.
 fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, timeouts: Timeouts) -> bool {
-    let (state, message, machine_answers) = match condition {
+    let (state, message, host_reachable) = match condition {
         NodeCondition::Unknown => return false,
         NodeCondition::Ready => (NodeState::Ready, String::new(), false),
         NodeCondition::Slow => {
@@ -261,12 +261,12 @@ fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, t
                 format!("its daemon is not running; its tasks keep running and will be replaced after {after} s");
             (NodeState::Disconnected, message, true)
         }
-        NodeCondition::Down(cause) => (NodeState::Down, explanation(cause).to_owned(), machine_answers(node)),
+        NodeCondition::Down(cause) => (NodeState::Down, explanation(cause).to_owned(), host_reachable(node)),
     };
     let old = node.status();
-    let changed = (old.state(), old.machine_answers) != (state, machine_answers);
+    let changed = (old.state(), old.host_reachable) != (state, host_reachable);
     if changed {
-        let mut status = NodeStatus { state: state.into(), message, machine_answers, ..NodeStatus::default() };
+        let mut status = NodeStatus { state: state.into(), message, host_reachable, ..NodeStatus::default() };
         if let NodeCondition::Down(cause) = condition {
             status.set_cause(cause);
         }
@@ -333,9 +333,9 @@ pub fn node_state(node: &Node) -> NodeState {
     node.status().state()
 }
 
-/// Whether the node sends no heartbeats although its host answers.
-pub fn machine_answers(node: &Node) -> bool {
-    node.status().machine_answers
+/// Whether the node sends no heartbeats although its host is reachable.
+pub fn host_reachable(node: &Node) -> bool {
+    node.status().host_reachable
 }
 
 /// How long after its election a leader may know only the last leader's states of tasks. By then each node has
@@ -354,7 +354,7 @@ pub fn reported_until<'a>(nodes: impl Iterator<Item = &'a Arc<Node>>, inputs: &I
 
 /// Whether a node is slow or disconnected: it keeps its tasks, but does not report their ends.
 pub fn is_silent(node: &Node) -> bool {
-    node_state(node) == NodeState::Disconnected || node_state(node) == NodeState::Ready && machine_answers(node)
+    node_state(node) == NodeState::Disconnected || node_state(node) == NodeState::Ready && host_reachable(node)
 }
 
 /// The message of a status with this cause.
@@ -383,7 +383,7 @@ pub fn has_left(node: &Node) -> bool {
 
 /// Whether the node's containers can't be reached: the node is down, and its host does not answer.
 pub fn is_unreachable(node: &Node) -> bool {
-    node_state(node) == NodeState::Down && !machine_answers(node)
+    node_state(node) == NodeState::Down && !host_reachable(node)
 }
 
 /// A message for users about a task whose node sends no heartbeats.

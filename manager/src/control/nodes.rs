@@ -197,7 +197,7 @@ fn show(control: &Control, node: &Node) -> Node {
     let mut shown = node.clone();
     if let Some(status) = &mut shown.status
         && status.state() == NodeState::Ready
-        && !status.machine_answers
+        && !status.host_reachable
         && control.raft.leadership().borrow().is_self
         && control.liveness.awaits(node.id())
     {
@@ -207,7 +207,7 @@ fn show(control: &Control, node: &Node) -> Node {
     let is_self = node.raft_id() == Some(control.raft.id());
     if let Some(status) = &mut shown.status
         && status.state() == NodeState::Ready
-        && !status.machine_answers
+        && !status.host_reachable
         && let Some(message) = control.clocks.node_message(node, is_self)
     {
         status.message = message;

@@ -129,9 +129,9 @@ impl Builder {
         let BuildContext { workspace, directory, .. } = received;
         let images = self.images.limited_by(self.owner.permit.as_ref());
         let limits = step_limits(&options.limits, self.owner.permit.as_ref().map(|_| self.owner.stack.clone()));
-        let (owner, token_stack) = (self.owner.clone(), OnceLock::new());
+        let (owner, restricted_stack) = (self.owner.clone(), OnceLock::new());
         let sandbox =
-            Arc::new(Sandbox { owner, token_stack, images, client, workspace: Arc::clone(&workspace), limits });
+            Arc::new(Sandbox { owner, restricted_stack, images, client, workspace: Arc::clone(&workspace), limits });
         let (budget, timeout) = match self.owner.budget.clone() {
             Some(budget) => (budget, TOKEN_TIMEOUT),
             None => (Budget::new(Duration::MAX, MAX_BYTES), Duration::MAX),
@@ -142,8 +142,10 @@ impl Builder {
         let name = built.names.first().unwrap_or(&built.id);
         self.images.emit("tag", &built.id, name).await;
         let BuildOwner { stack, permit, .. } = &self.owner;
-        let token_stack = permit.as_ref().map(|_| stack).or(sandbox.token_stack.get()).map_or("", String::as_str);
-        let published = self.images.publish_names_for(stack, token_stack, &built.id, &built.names, ImageNaming::Made);
+        let restricted_stack =
+            permit.as_ref().map(|_| stack).or(sandbox.restricted_stack.get()).map_or("", String::as_str);
+        let published =
+            self.images.publish_names_for(stack, restricted_stack, &built.id, &built.names, ImageNaming::Made);
         published.await.map_err(|error| skep_build::Error::Invalid(error.message))?;
         Ok(built)
     }
@@ -237,7 +239,7 @@ async fn checkout(
 struct Sandbox {
     owner: BuildOwner,
     /// The stack whose token has built an image that this build reads.
-    token_stack: OnceLock<String>,
+    restricted_stack: OnceLock<String>,
     images: Images,
     client: Arc<dyn BuildClient>,
     workspace: Arc<Workspace>,
@@ -246,14 +248,14 @@ struct Sandbox {
 }
 
 /// The command of a token gets at most half of the machine's memory, and no more swap than that.
-fn step_limits(limits: &skep_build::Limits, token_stack: Option<String>) -> StepLimits {
-    let is_of_token = token_stack.is_some();
-    let most = Meminfo::current().ok().filter(|_| is_of_token).map(|memory| memory.mem_total / 2);
+fn step_limits(limits: &skep_build::Limits, restricted_stack: Option<String>) -> StepLimits {
+    let is_restricted = restricted_stack.is_some();
+    let most = Meminfo::current().ok().filter(|_| is_restricted).map(|memory| memory.mem_total / 2);
     let resources = Resources {
         memory_bytes: limits.memory.into_iter().chain(most).min(),
-        memory_swap: limits.memory_swap.filter(|_| !is_of_token),
-        pids: is_of_token.then_some(TOKEN_PIDS),
-        restricted_stack: token_stack,
+        memory_swap: limits.memory_swap.filter(|_| !is_restricted),
+        pids: is_restricted.then_some(TOKEN_PIDS),
+        restricted_stack,
         nano_cpus: limits.nano_cpus,
         cpu_shares: limits.cpu_shares,
         cpuset_cpus: limits.cpuset_cpus.clone(),
@@ -293,8 +295,8 @@ impl BuildBackend for Sandbox {
 
     fn admit_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            if let Some(stack) = self.images.token_stack(name).await {
-                self.token_stack.get_or_init(|| stack);
+            if let Some(stack) = self.images.restricted_stack(name).await {
+                self.restricted_stack.get_or_init(|| stack);
             }
             self.owner.admit_image(&self.images, &*self.client, name).await.map_err(io::Error::other)
         })

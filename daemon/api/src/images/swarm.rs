@@ -27,22 +27,22 @@ impl Images {
         self.publish_names_for("", "", image, names, naming).await
     }
 
-    /// Like [`Self::publish_names`], for an image that was built for a stack. `token_stack`: that of the token whose
-    /// code it has.
+    /// Like [`Self::publish_names`], for an image that was built for a stack. `restricted_stack`: that of the token
+    /// whose code it has.
     pub(crate) async fn publish_names_for(
         &self,
         stack: &str,
-        token_stack: &str,
+        restricted_stack: &str,
         image: &str,
         names: &[String],
         naming: ImageNaming,
     ) -> Result<(), ApiError> {
         let Some(first) = names.first() else { return Ok(()) };
-        let (stack, token_stack) = (stack.to_owned(), token_stack.to_owned());
+        let (stack, restricted_stack) = (stack.to_owned(), restricted_stack.to_owned());
         // The digest depends on the repository. Another build may have taken the name meanwhile.
         let by_id = self.describe(image).await?;
         let described = self.describe(first).await.ok().filter(|named| named.id == by_id.id).unwrap_or(by_id);
-        let changes = changes(&NamedImage { stack, token_stack, ..described }, names, naming);
+        let changes = changes(&NamedImage { stack, restricted_stack, ..described }, names, naming);
         self.nodes.change_image_names(changes).await.map_err(|error| {
             let message = format!(
                 "image {first} is stored on this node, but the swarm may still use an older image with this name: {}",
@@ -106,8 +106,8 @@ impl Images {
     }
 
     /// The stack whose token has built the newest image with this name.
-    pub(crate) async fn token_stack(&self, name: &str) -> Option<String> {
-        Some(self.nodes.named_image(name).await.ok()??.token_stack).filter(|stack| !stack.is_empty())
+    pub(crate) async fn restricted_stack(&self, name: &str) -> Option<String> {
+        Some(self.nodes.named_image(name).await.ok()??.restricted_stack).filter(|stack| !stack.is_empty())
     }
 
     /// Gives a name of this node to the swarm's newest build with that name. Otherwise `tag` and `push` would make an

@@ -22,7 +22,7 @@ impl Images {
         let images = self.limited_by(permit);
         if let Some(permit) = permit {
             // The poll itself is the confirmation by the registry.
-            let (stack, confirm) = (query.token_stack.as_deref().unwrap_or_default(), std::future::ready(Ok(())));
+            let (stack, confirm) = (query.restricted_stack.as_deref().unwrap_or_default(), std::future::ready(Ok(())));
             admission::image(permit, &images, stack, &query.image, confirm).await.map_err(PollFailure::because)?;
         }
         let name = Reference::parse(&query.image).map_err(PollFailure::because)?;

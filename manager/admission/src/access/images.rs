@@ -181,7 +181,7 @@ impl Owners<'_> {
     fn check_new_image(&self, name: &str) -> Result<(), Denial> {
         let name = repository(name);
         let built =
-            self.state.image_names().filter(|known| known.images().any(|named| named.token_stack == self.stack));
+            self.state.image_names().filter(|known| known.images().any(|named| named.restricted_stack == self.stack));
         let built: BTreeSet<String> = built.map(|known| repository(&known.id)).collect();
         if built.len() >= MAX_REPOSITORIES && !built.contains(&name) {
             let what = format_args!("a build with more than {MAX_REPOSITORIES} image names in stack {}", self.stack);

@@ -24,7 +24,7 @@ pub(crate) fn check_images(state: &State, spec: &ServiceSpec, old: Option<&Servi
             check_registry(state, spec, &wanted.image)?;
         }
         let name = repository(&wanted.image);
-        let Some(builder) = token_stack(state, &name, &wanted) else { continue };
+        let Some(builder) = restricted_stack(state, &name, &wanted) else { continue };
         let own = spec.annotations().stack().filter(|own| is_image_granted(state, own, &name));
         let owners = Owners::new(state, own.unwrap_or(builder));
         let is_kept = |old: &ServiceSpec| images(old).contains(&wanted) && owners.exceeds_token_rights(old);
@@ -66,19 +66,22 @@ fn check_registry(state: &State, spec: &ServiceSpec, image: &str) -> Result<(), 
 
 /// The stack whose token may have made an image. An image that the state does not list counts, because old names are
 /// forgotten.
-fn token_stack<'a>(state: &'a State, name: &'a str, wanted: &ContainerSpec) -> Option<&'a str> {
+fn restricted_stack<'a>(state: &'a State, name: &'a str, wanted: &ContainerSpec) -> Option<&'a str> {
     let id = format!("sha256:{}", wanted.image.trim_start_matches("sha256:"));
     let digest = skep_proto::image::digest(wanted);
     let has_digest = |image: &NamedImage| digest.is_some_and(|digest| image.digest == digest || image.id == digest);
     // Nodes find an image by its digest, whatever name is in front of it.
     let is_renamed = !images_named(state, name).any(has_digest);
-    let mut built = state.image_names().flat_map(|known| known.images()).filter(|image| !image.token_stack.is_empty());
+    let mut built =
+        state.image_names().flat_map(|known| known.images()).filter(|image| !image.restricted_stack.is_empty());
     if let Some(found) = built.find(|image| image.id.starts_with(&id) || is_renamed && has_digest(image)) {
-        return Some(&found.token_stack);
+        return Some(&found.restricted_stack);
     }
-    let is_vouched =
-        images_named(state, name).any(|image| image.token_stack.is_empty() && Some(image.digest.as_str()) == digest);
-    images_named(state, name).map(|image| image.token_stack.as_str()).find(|stack| !stack.is_empty() && !is_vouched)
+    let is_vouched = images_named(state, name)
+        .any(|image| image.restricted_stack.is_empty() && Some(image.digest.as_str()) == digest);
+    images_named(state, name)
+        .map(|image| image.restricted_stack.as_str())
+        .find(|stack| !stack.is_empty() && !is_vouched)
 }
 
 /// Refuses a stack's first use of a volume that has its prefix, if a stack with a shorter name has taken that volume.

@@ -233,7 +233,7 @@ pub(crate) fn add_slot(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, service_id: 
 /// them.
 pub fn affects_tasks(old: Option<&Arc<Node>>, new: Option<&Arc<Node>>) -> bool {
     let relevant = |node: &Arc<Node>| {
-        (node.spec.clone(), node.description.clone(), node.status().state, node.status().machine_answers)
+        (node.spec.clone(), node.description.clone(), node.status().state, node.status().host_reachable)
     };
     old.map(relevant) != new.map(relevant)
 }

@@ -10,7 +10,7 @@ use skep_proto::v1::{Node, NodeState, Service, node_fault};
 use skep_state::State;
 
 use super::record;
-use crate::nodes::{has_registered, machine_answers, node_state};
+use crate::nodes::{has_registered, host_reachable, node_state};
 use crate::round::inputs::Inputs;
 
 /// A service that routers connect to.
@@ -112,12 +112,12 @@ pub(crate) fn routers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
     state.nodes().filter(|node| node_state(node) == NodeState::Ready && runs_router(state, node))
 }
 
-/// The nodes whose machine answers and whose daemon does not. Their routers may go on, with the last rules that they
+/// The nodes whose host is reachable and whose daemon is not. Their routers may go on, with the last rules that they
 /// got.
 pub fn unattended_routers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
     state
         .nodes()
-        .filter(|node| node_state(node) != NodeState::Ready && machine_answers(node) && runs_router(state, node))
+        .filter(|node| node_state(node) != NodeState::Ready && host_reachable(node) && runs_router(state, node))
 }
 
 /// The log indexes that all routers have applied.

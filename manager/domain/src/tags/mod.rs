@@ -15,19 +15,19 @@ pub struct TagQuery {
     /// The stored login of the services; empty: none.
     pub auth: String,
     /// The stack of the services, if a token has changed them. It may have chosen the registry, or set the label.
-    pub token_stack: Option<String>,
+    pub restricted_stack: Option<String>,
 }
 
 impl TagQuery {
     /// The limits of the poll and of the deployment: the least with which a token can change the services.
     pub fn rights(&self) -> Option<Rights> {
-        let stack = self.token_stack.clone()?;
+        let stack = self.restricted_stack.clone()?;
         Some(Rights { role: AccessRole::Deploy.into(), stacks: vec![stack], ..Rights::default() })
     }
 
     /// For whom a registry's pause holds. Registries count by login, and a token must not stop the polls of others.
     pub fn account(&self) -> (String, String, Option<String>) {
-        (registry(&self.image).to_owned(), self.auth.clone(), self.token_stack.clone())
+        (registry(&self.image).to_owned(), self.auth.clone(), self.restricted_stack.clone())
     }
 }
 

@@ -41,7 +41,7 @@ pub enum MoveError {
     #[error("{}", Hinted::new(format!("node {node} has a new volume {volume}, and also keeps the content of {time}"), choice_hint(volume, node)))]
     TwoCopies { volume: String, node: String, time: String },
     #[error("{}", Hinted::new(format!("the data of volume {volume} is on node {primary}, and the copy on node {node} may be older"), FORCE))]
-    Owned { volume: String, primary: String, node: String },
+    HasPrimary { volume: String, primary: String, node: String },
     #[error("{}", Hinted::new(format!("volume {volume} is empty on node {node}, and node {retaining_node} keeps earlier content"), FORCE))]
     Empty { volume: String, retaining_node: String, node: String },
     #[error("{}", Hinted::new(format!("service {service} can't run on node {node}: {reason}"), PLACE))]

@@ -161,7 +161,7 @@ fn on(node: &Node, command: &str) -> String {
 fn absence(state: &State, node: &Node) -> Option<(Finding, Option<Danger>)> {
     let (status, name) = (node.status(), node.name());
     let (found, danger) = match status.state() {
-        NodeState::Ready if status.machine_answers => {
+        NodeState::Ready if status.host_reachable => {
             let details = status.message.strip_prefix(&NodeProblem::Slow.message("")).unwrap_or(&status.message);
             let found = finding(node, ConditionKind::Slow, &explained("is slow", details));
             return Some((found.hint(on(node, "check its load and its disk")), Some(Danger::Silence)));
@@ -187,7 +187,7 @@ fn absence(state: &State, node: &Node) -> Option<(Finding, Option<Danger>)> {
                 // The message says what to do.
                 _ if down_cause(node) == DownCause::OtherSwarm => String::new(),
                 _ if has_left(node) => format!("skep node rm {}", node.id),
-                _ if status.machine_answers => on(node, "systemctl status skep; skep info"),
+                _ if status.host_reachable => on(node, "systemctl status skep; skep info"),
                 _ if is_drained => format!("start {name} when its maintenance is over"),
                 Some(_) => {
                     format!("start {name}; only if it is lost: skep node demote {unique}; skep node rm {unique}")

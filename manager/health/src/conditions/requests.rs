@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_domain::allocate::is_mesh;
 use skep_domain::facts::{FailedRequests, failed_requests};
-use skep_domain::nodes::{machine_answers, node_state};
+use skep_domain::nodes::{host_reachable, node_state};
 use skep_domain::routing::runs_router;
 use skep_domain::services::listed_services;
 use skep_domain::text::names;
@@ -40,7 +40,7 @@ pub(super) fn derive(state: &State, nodes: &NodeCauses, findings: &mut Findings)
         let cause = of_tasks.map(|(id, _)| id).or_else(of_network);
         findings.add(found.caused_by(cause));
     }
-    for node in state.nodes().filter(|node| machine_answers(node) && node_state(node) != NodeState::Unknown) {
+    for node in state.nodes().filter(|node| host_reachable(node) && node_state(node) != NodeState::Unknown) {
         for found in listed_services(state).filter_map(|service| outdated_balancer(state, node, service)) {
             findings.add(found.caused_by(nodes.harm(node.id())));
         }

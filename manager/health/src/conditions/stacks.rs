@@ -45,7 +45,7 @@ pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
                 let predicate = explained(&format!("is rolling back because revision {failed} failed"), cause);
                 finding(ConditionKind::HalfDeployed, &predicate).since(since).hint(format!("skep stack wait {name}"))
             }
-            // The application works, and the deployment has failed for its author, so a monitor gets no alarm. But what
+            // The application is healthy, and the author saw the deployment fail, so a monitor gets no alarm. But what
             // runs is not what was requested last, however long ago that was.
             StackState::RolledBack { failed, cause, since } => {
                 let predicate = explained(&format!("was rolled back because revision {failed} failed"), cause);

@@ -66,8 +66,8 @@ fn quorum(observed: &Observations) -> usize {
 fn no_leader(state: &State, observed: &Observations, reason: &str) -> Finding {
     const EFFECT: &str = "containers keep running, but changes are rejected and failed tasks are not replaced";
     let (voters, needed) = (observed.voters.len(), quorum(observed));
-    let answering = observed.voters.difference(&observed.silent_voters).count();
-    if answering >= needed || voters == 0 {
+    let reachable = observed.voters.difference(&observed.silent_voters).count();
+    if reachable >= needed || voters == 0 {
         let message = format!("no leader is reachable from this manager: {reason}");
         return finding(ConditionKind::NoLeader, message)
             .critical()
@@ -76,7 +76,7 @@ fn no_leader(state: &State, observed: &Observations, reason: &str) -> Finding {
     let silent = state.managers().filter(|node| node.raft_id().is_some_and(|id| observed.silent_voters.contains(&id)));
     let silent = names(silent.map(|node| node.name()));
     let message = format!(
-        "this manager has no quorum: {answering} of {voters} managers reachable, {needed} needed \
+        "this manager has no quorum: {reachable} of {voters} managers reachable, {needed} needed \
          (unreachable: {silent}). Unless the others have a quorum, {EFFECT}"
     );
     let hint =

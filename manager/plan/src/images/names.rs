@@ -51,7 +51,7 @@ fn renamed(mut name: ImageName, image: &NamedImage, naming: ImageNaming, used: &
                 || old.is_some_and(|old| {
                     old.in_registry != in_registry
                         || old.stack.is_empty() && !image.stack.is_empty()
-                        || !old.token_stack.is_empty() && image.token_stack.is_empty()
+                        || !old.restricted_stack.is_empty() && image.restricted_stack.is_empty()
                 })
         }
         // No user has asked for this change, so it never replaces a build.
@@ -92,19 +92,19 @@ fn make_room(state: &State, changed: &BTreeMap<String, ImageName>, used: &BTreeS
     let mut others: Vec<_> = state.image_names().filter(|name| !changed.contains_key(&name.id)).collect();
     let surplus = (others.len() + changed.len()).saturating_sub(MAX_NAMES);
     if surplus > 0 {
-        let is_of_token = |name: &ImageName| name.images().any(|image| !image.token_stack.is_empty());
+        let is_restricted = |name: &ImageName| name.images().any(|image| !image.restricted_stack.is_empty());
         others.sort_by_key(|name| name.meta().version);
         let newest: BTreeMap<String, &String> = others
             .iter()
             .copied()
-            .filter(|name| is_of_token(name))
+            .filter(|name| is_restricted(name))
             .map(|name| (repository(&name.id), &name.id))
             .collect();
         others.sort_by_cached_key(|name| {
             let is_record = newest.get(&repository(&name.id)) == Some(&&name.id);
             let is_used = name.images().any(|image| used.contains(&image.digest));
             let is_built = name.images().any(|image| !image.in_registry);
-            (is_record, is_used || !is_of_token(name), is_built, is_used)
+            (is_record, is_used || !is_restricted(name), is_built, is_used)
         });
     }
     others.into_iter().take(surplus).map(|name| Action::remove(name.id(), name.meta().version)).collect()

@@ -93,7 +93,7 @@ fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> Mo
     MoveSituation {
         source: party(&active.record.source_node_id),
         target: party(&active.record.target_node_id),
-        source_answers: state
+        is_source_reachable: state
             .node(NodeId::new(&active.record.source_node_id))
             .is_some_and(|source| is_reachable(&source)),
         has_all_volumes: active.volumes.len() == active.record.volumes.len(),

@@ -124,7 +124,7 @@ fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveE
     match stored.and_then(|stored| state.node(stored.node_id())) {
         None => Ok(()),
         Some(_) if volumes::copy_on(state, &target.id, name).is_none() => Err(MoveError::NoCopy { volume, node }),
-        Some(primary) => Err(MoveError::Owned { volume, primary: primary.name().to_owned(), node }),
+        Some(primary) => Err(MoveError::HasPrimary { volume, primary: primary.name().to_owned(), node }),
     }
 }
 

@@ -8,7 +8,7 @@ use imbl::OrdMap;
 use skep_common::labels::Permission;
 use skep_domain::defaults::TASKS_PER_NODE;
 use skep_domain::facts::{Taint, taint};
-use skep_domain::nodes::{machine_answers, node_state};
+use skep_domain::nodes::{host_reachable, node_state};
 use skep_domain::services::slots::is_live;
 use skep_proto::PublishedPort;
 use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
@@ -429,7 +429,7 @@ impl Row {
             id: node.id().to_owned(),
             node: Arc::clone(node),
             // A slow node may take long to start a task.
-            available: active && node_state(node) == NodeState::Ready && !machine_answers(node),
+            available: active && node_state(node) == NodeState::Ready && !host_reachable(node),
             taint: taint(view, node.id()),
             free: *node.description().resources(),
             tasks: 0,

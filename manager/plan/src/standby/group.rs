@@ -21,7 +21,7 @@ use skep_state::State;
 use crate::moves;
 use crate::schedule::Vacancies;
 
-/// How long a standby may be away, and the daemon of a primary whose machine answers. A reboot or an upgrade is
+/// How long a standby may be away, and the daemon of a primary whose host is reachable. A reboot or an upgrade is
 /// quicker.
 const MAX_ABSENCE: Duration = Duration::from_secs(60);
 /// The pause before another attempt that copies everything, or that may interrupt the services.

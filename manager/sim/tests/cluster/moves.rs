@@ -226,7 +226,7 @@ fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
     for is_connected in [true, false] {
         w.set_connected("node1", is_connected);
         w.rest(10);
-        assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::Owned { .. })));
+        assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::HasPrimary { .. })));
     }
     change_facts(&mut w, "node1", |facts| facts.volumes = Some(NodeVolumes::default()));
     let problem = &skep_domain::volumes::problems(&w.state)[0];

@@ -36,7 +36,7 @@ fn a_change_of_routes_names_a_router_that_does_not_get_it() {
     routed.annotations.as_mut().unwrap().set_stack("shop");
     let old = Service { id: "web".into(), spec: Some(routed.clone()), ..Service::default() };
     w.must(vec![Action::put(old.clone())]);
-    for (state, machine_answers, cause, expected) in [
+    for (state, host_reachable, cause, expected) in [
         (NodeState::Ready, false, DownCause::Unspecified, 0),
         (NodeState::Disconnected, true, DownCause::Unspecified, 1),
         (NodeState::Disconnected, false, DownCause::Unspecified, 1),
@@ -45,7 +45,7 @@ fn a_change_of_routes_names_a_router_that_does_not_get_it() {
     ] {
         let mut node = w.state.node(NodeId::new("node0")).unwrap().as_ref().clone();
         node.status =
-            Some(NodeStatus { state: state.into(), machine_answers, cause: cause.into(), ..NodeStatus::default() });
+            Some(NodeStatus { state: state.into(), host_reachable, cause: cause.into(), ..NodeStatus::default() });
         w.must(vec![Action::put(node)]);
         let counts = [(&routed, None), (&plain, Some(&old)), (&plain, None)]
             .map(|(spec, old)| validate::route_warnings(&w.state, spec, old).len());

@@ -94,7 +94,7 @@ impl<'a> FollowingService<'a> {
         TagQuery {
             image: self.tag.image.clone(),
             auth: self.service.spec().task().container().registry_auth.clone(),
-            token_stack: self.service.of_token.then(|| self.stack().to_owned()),
+            restricted_stack: self.service.of_token.then(|| self.stack().to_owned()),
         }
     }
 

@@ -16,7 +16,7 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_mins(5);
 /// The time between two polls if the delay is zero, or a digest is due. No pause of a registry is shorter.
 const SHORT_INTERVAL: Duration = Duration::from_mins(1);
-/// The longest pause that a registry can ask for. A wrong header must not end the looks for good.
+/// The longest pause that a registry can ask for. A wrong header must not stop the polls permanently.
 const MAX_PAUSE: Duration = Duration::from_hours(24);
 /// The most polls at a time.
 const MAX_RUNNING: usize = 16;
@@ -36,7 +36,7 @@ pub struct TagPolls {
 impl TagPolls {
     /// The polls that begin now, and when to call again if no poll ends and the state does not change.
     ///
-    /// A registry gets one poll at a time, so that none follows its 429. So does the stack of a token, whose slow
+    /// A registry gets one poll at a time, so that none follows its 429. So does a restricted stack, whose slow
     /// registries would otherwise delay the others.
     pub fn begin(&mut self, state: &State, now: UnixTime) -> (Vec<TagQuery>, Option<UnixTime>) {
         let (mut times, mut pauses) = (BTreeMap::<TagQuery, UnixTime>::new(), BTreeMap::<_, UnixTime>::new());
@@ -59,8 +59,8 @@ impl TagPolls {
             let is_busy = self.running.len() >= MAX_RUNNING
                 || self.running.contains(&query)
                 || self.asking.iter().any(|other| registry(&other.image) == registry(&query.image))
-                || query.token_stack.is_some()
-                    && self.running.iter().any(|running| running.token_stack == query.token_stack);
+                || query.restricted_stack.is_some()
+                    && self.running.iter().any(|running| running.restricted_stack == query.restricted_stack);
             if at > now {
                 next = Some(next.map_or(at, |next| next.min(at)));
             } else if !is_busy {

@@ -361,10 +361,10 @@ fn a_token_does_not_replace_an_image_that_runs_with_more_rights() {
     }
 }
 
-/// Stores a build of the stack `shop`. `token_stack` is empty for that of an administrator.
-fn build(shop: &mut Shop, names: impl IntoIterator<Item = String>, digest: &str, token_stack: &str) {
-    let (digest, token_stack) = (digest.to_owned(), token_stack.to_owned());
-    let image = Some(NamedImage { digest, token_stack, stack: "shop".to_owned(), ..NamedImage::default() });
+/// Stores a build of the stack `shop`. `restricted_stack` is empty for that of an administrator.
+fn build(shop: &mut Shop, names: impl IntoIterator<Item = String>, digest: &str, restricted_stack: &str) {
+    let (digest, restricted_stack) = (digest.to_owned(), restricted_stack.to_owned());
+    let image = Some(NamedImage { digest, restricted_stack, stack: "shop".to_owned(), ..NamedImage::default() });
     let changes: Vec<_> =
         names.into_iter().map(|name| ImageNameChange { name, image: image.clone(), naming: 0 }).collect();
     shop.commit(names::change(&shop.w.state, &changes));
