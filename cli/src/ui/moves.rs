@@ -72,7 +72,7 @@ pub(crate) async fn watch(client: &Client, volume: &str, id: &str) -> Result<()>
     match ended.stage {
         MoveStage::Cancelled => bail!("the move of {volumes} was cancelled; the data stays on node {source}"),
         _ if ended.adopt => bail!("node {target} can't adopt {volumes}: {}", ended.error),
-        _ => bail!("the move of {volumes} has failed, and the services stay on node {source}: {}", ended.error),
+        _ => bail!("the move of {volumes} failed, and the services stay on node {source}: {}", ended.error),
     }
 }
 

@@ -252,7 +252,8 @@ fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, t
         NodeCondition::Unknown => return false,
         NodeCondition::Ready => (NodeState::Ready, String::new(), false),
         NodeCondition::Slow => {
-            let details = format!("no heartbeat for more than {} s, but its daemon is there", timeouts.slow.as_secs());
+            let details =
+                format!("no heartbeat for more than {} s, but its daemon is still running", timeouts.slow.as_secs());
             (NodeState::Ready, NodeProblem::Slow.message(details), true)
         }
         NodeCondition::Disconnected => {
@@ -366,7 +367,7 @@ fn explanation(cause: DownCause) -> &'static str {
         DownCause::NeverConnected => "joined the swarm but never connected",
         DownCause::Left => "left the swarm",
         DownCause::OtherSwarm => {
-            "it is still a manager of the swarm that this one has replaced; run \"skep swarm follow\" on it"
+            "it is still a manager of the old swarm, which this swarm replaced; run \"skep swarm follow\" on it"
         }
     }
 }

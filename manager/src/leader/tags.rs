@@ -83,7 +83,7 @@ async fn lead(control: &Control, ask: &AskRegistry) {
 async fn poll(control: &Control, ask: &AskRegistry, query: TagQuery) -> (TagQuery, Option<String>) {
     let permit = query.rights().map(|rights| Permit::new(&control.store.view().state, &rights));
     let answer = timeout(POLL_TIMEOUT, ask(query.clone(), permit)).await;
-    let answer = answer.unwrap_or_else(|_| Err(PollFailure::because("its registry does not answer in time")));
+    let answer = answer.unwrap_or_else(|_| Err(PollFailure::because("the request to its registry timed out")));
     if let Err(error) = record(control, &query, &answer).await {
         tracing::warn!(image = query.image, %error, "the answer of a registry about a tag was not stored");
         return (query, None);

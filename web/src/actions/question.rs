@@ -111,7 +111,7 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
             input type="hidden" name="seen" value=(revision_fingerprint(&history));
             p { "The service rolls back to " @match revision { Some(revision) => { "revision " (revision.name) } None => "an earlier specification" } "." }
             @if let Some(result) = failure {
-                (note(Tone::Bad, &format!("the update to this revision has failed: {}", result.message.as_deref().unwrap_or("no reason is known"))))
+                (note(Tone::Bad, &format!("the update to this revision failed: {}", result.message.as_deref().unwrap_or("no reason is known"))))
             }
             (changes::list(&differences))
         },

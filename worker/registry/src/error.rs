@@ -58,7 +58,7 @@ pub enum Error {
         offered: String,
     },
     /// The registry answered with an error status.
-    #[error("the registry {registry} answers {status}: {why}")]
+    #[error("the registry {registry} returned {status}: {why}")]
     Status {
         /// `HOST[:PORT]`.
         registry: String,

@@ -106,7 +106,7 @@ async fn upload(session: &Session, store: &Arc<Store>, blob: &Descriptor, progre
     if response.status() == StatusCode::CREATED {
         return Ok(());
     }
-    Err(session.invalid(format!("it answers {} to an upload", response.status())))
+    Err(session.invalid(format!("it returned {} for an upload", response.status())))
 }
 
 /// Reads a blob on a separate thread. The thread ends when the stream is dropped.

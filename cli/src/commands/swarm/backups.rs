@@ -102,6 +102,6 @@ async fn watch(client: &Client, mut status: SwarmBackupStatus) -> Result<()> {
     let (good, failed): (Vec<_>, Vec<_>) = status.parts.iter().partition(|part| part.error.is_empty());
     good.iter().try_for_each(|part| line(format!("{}: backed up", name(part))))?;
     failed.iter().for_each(|part| warning(&format!("{}: {}", name(part), part.error)));
-    ensure!(failed.is_empty(), "the backup is not complete; the managers repeat what has failed");
+    ensure!(failed.is_empty(), "the backup is not complete; the managers retry the failed parts");
     Ok(())
 }

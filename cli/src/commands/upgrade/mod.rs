@@ -73,7 +73,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
                 // end otherwise.
                 ensure!(
                     replaced.insert(member.id.clone()),
-                    "the upgrade has stopped: {} got the binary, and has another one again: is there a second upgrade?",
+                    "the upgrade stopped: the binary of {} was replaced again; check whether a second upgrade is running",
                     member.name
                 );
                 replace::run(client, &member, &binaries, timeout).await?;
@@ -81,7 +81,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
             }
             Next::Wait(_) if Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
             Next::Wait(reason) | Next::Stop(reason) => {
-                return Err(Hinted::new(format!("the upgrade has stopped: {reason}"), REPEAT).into());
+                return Err(Hinted::new(format!("the upgrade stopped: {reason}"), REPEAT).into());
             }
         }
         members = read_again(client, until).await?;

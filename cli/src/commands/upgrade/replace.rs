@@ -47,7 +47,7 @@ pub(super) async fn run(
     let begun = Instant::now();
     let broken = match upload(client, member, binary, &bars).await {
         Err(error) if matches!(error.downcast_ref(), Some(Error::Response { .. })) => {
-            bail!(Hinted::new(format!("the upgrade has stopped at {name}: {}", error_text(&error)), REPEAT))
+            bail!(Hinted::new(format!("the upgrade stopped at {name}: {}", error_text(&error)), REPEAT))
         }
         // The node may have restarted before the response arrived.
         uploaded => uploaded.err(),
@@ -71,7 +71,7 @@ pub(super) async fn run(
             && sent.elapsed() > RESTART_TIME.min(timeout)
             && client.binary(member.id.as_deref()).get().await.is_ok_and(|now| now.digest == before.digest)
         {
-            let message = format!("the upgrade has stopped: {name} did not get the binary: {}", error_text(error));
+            let message = format!("the upgrade stopped: {name} did not get the binary: {}", error_text(error));
             bail!(Hinted::new(message, REPEAT));
         }
         if sent.elapsed() > timeout {
@@ -80,7 +80,7 @@ pub(super) async fn run(
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     let (seconds, path, disk) = (timeout.as_secs_f64(), &before.path, before.version.disk_version);
-    let message = format!("the upgrade has stopped: {name} did not come back within {seconds} s: {missing}");
+    let message = format!("the upgrade stopped: {name} did not come back within {seconds} s: {missing}");
     let hint = format!(
         "the log of its daemon shows why. If `skep --version` of the new binary shows disk {disk} too, you can go \
          back to the old one. Run on {name}: mv {path}.previous {path} && systemctl reset-failed skep && \

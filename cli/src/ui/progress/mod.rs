@@ -269,7 +269,7 @@ impl<'a> Wait<'a> {
         let monitor = Duration::from_nanos(u64::try_from(progress.monitor).unwrap_or(0));
         let stable = self.running_since.get_or_insert_with(Instant::now).elapsed();
         let (verify, step) = if progress.monitoring && progress.tasks.iter().any(|task| !task.err.is_empty()) {
-            ("Waiting for a task that has an error...".to_owned(), ControlFlow::Continue(()))
+            ("A task reports an error; waiting for it to recover...".to_owned(), ControlFlow::Continue(()))
         } else if has_ended && !is_updated {
             // Completed tasks need no monitoring.
             (completion(progress.completed), ControlFlow::Break(()))

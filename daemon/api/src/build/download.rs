@@ -45,7 +45,7 @@ pub(super) async fn download(url: &str, to: &Path, limits: Option<&Registries>) 
         .await;
     let mut response = response.map_err(|error| wrong(&error))?;
     if !response.status().is_success() {
-        return Err(io::Error::other(format!("{url} can't be downloaded: the server answers {}", response.status())));
+        return Err(io::Error::other(format!("{url} can't be downloaded: the server returned {}", response.status())));
     }
     let text = |name: header::HeaderName| {
         response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)

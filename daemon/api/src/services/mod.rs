@@ -104,7 +104,7 @@ pub(crate) async fn check_ports(
     }
     let missing = || answers.iter().map(|answer| &answer.facts.missing_addresses);
     Ok(missing().flatten().find(|address| missing().all(|of_node| of_node.contains(address))).map(|address| {
-        format!("no node has the address {address} now, so its port answers nowhere; behind NAT, give the node's private address")
+        format!("no node has the address {address} now, so its port is unreachable; behind NAT, give the node's private address")
     }))
 }
 

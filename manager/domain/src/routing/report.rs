@@ -163,7 +163,11 @@ impl<'a> RouteReport<'a> {
                 Err(why) => Some(claims::ClaimError::Secret { name: name.to_owned(), why }),
             };
             if let Some(error) = error {
-                add(ConditionKind::Misconfigured, format!("can't be served: {error}"), "fix the secret".to_owned());
+                add(
+                    ConditionKind::Misconfigured,
+                    format!("has a misconfigured route: {error}"),
+                    "fix the secret".to_owned(),
+                );
             }
         }
         if let Some(name) = http.forward_auth.as_ref().map(|verifier| &verifier.service) {

@@ -34,7 +34,7 @@ pub enum Unusable {
     OtherKey,
     #[error("has a certificate that is not valid for {0}")]
     OtherNames(HostName),
-    #[error("needs lines of `htpasswd -nB USER`, with a cost of 14 at most: line {0} is none")]
+    #[error("is invalid in line {0}: use the output of `htpasswd -nB USER`, with a cost of 14 at most")]
     NoUser(usize),
     #[error("has more than 64 KiB of users: use skep.http.forward-auth for so many")]
     TooManyUsers,

@@ -130,7 +130,7 @@ fn standby_obstacle(state: &State, consumer: Consumer<'_>, mount: &Mount, failov
         return Some(format!("volume {name} gets no standby copy until a second node can run this service"));
     }
     if let Some((node, reason)) = nodes.iter().find_map(|node| Some((node.name(), unsupported_reason(state, node)?))) {
-        return Some(format!("volume {name} can have no standby copy from or to node {node}, which {reason}"));
+        return Some(format!("volume {name} can't be replicated from or to node {node}, which {reason}"));
     }
     (failover == Failover::Auto && nodes.iter().any(|node| !has_quorum_without(state, &node.id)))
         .then(|| format!("volume {name} needs three reachable managers for an automatic failover"))
@@ -262,8 +262,8 @@ fn warnings(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> V
     let warnings = volumes.filter(|volume| volume.has_data).map(|volume| {
         let (name, node) = (&volume.id, &volume.hostname);
         format!(
-            "tasks on nodes other than {node} do not see the data of volume {name}, and start with empty ones; if all may write to \
-             the same files, add the constraint node.hostname=={node}"
+            "tasks on nodes other than {node} do not see the data of volume {name}, and start with an empty volume; if all tasks can safely \
+             share its files, add the constraint node.hostname=={node}"
         )
     });
     let directories = consumer.container().exclusive_mounts().filter(|_| was_single);
@@ -281,8 +281,8 @@ fn divided_directory(state: &State, mounters: &Mounters<'_>, consumer: Consumer<
     let place = own.or_else(|| Some(format!("of {}", mounters.writers(consumer, path).first()?.consumer.name())))?;
     state.nodes().filter(|node| class.check(node).is_ok()).nth(1)?;
     Some(format!(
-        "each node has its own directory {path}, so tasks on other nodes do not see the data {place}; if all may write to the same \
-         files, constrain them to that node"
+        "each node has its own directory {path}, so tasks on other nodes do not see the data {place}; if all tasks can safely \
+         share its files, constrain them to that node"
     ))
 }
 

@@ -25,9 +25,9 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
         (None, _) => format!("its node {node} was removed"),
         (_, None) => format!("node {node} does not have it"),
         (_, Some(Mismatch::Replaced)) => format!("node {node} has another volume with this name"),
-        (_, Some(Mismatch::Older)) => format!("node {node} has older data than its tasks have last used"),
+        (_, Some(Mismatch::Older)) => format!("node {node} has older data than its tasks last used"),
         (_, Some(Mismatch::Superseded(other))) => {
-            format!("the copy on node {node} was given up for that on node {}", node_name(state, other.as_str()))
+            format!("the copy on node {node} was superseded by the copy on node {}", node_name(state, other.as_str()))
         }
     };
     if volume.kind() == VolumeKind::Slot {
@@ -43,7 +43,7 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
     let retained = reports::retaining_nodes(state, name).map(|(node, at_ns)| (at_ns, node.name().to_owned()));
     let why = match retained.max() {
         Some((at_ns, node)) => {
-            format!("{why}; node {node} keeps the content of {}, from before a move", utc(at_ns))
+            format!("{why}; node {node} has a retained copy from {}, before a move", utc(at_ns))
         }
         None => why,
     };
@@ -91,7 +91,7 @@ pub(super) fn ambiguous(state: &State, name: &str, nodes: &Holders) -> Hinted {
 pub(super) fn apart(state: &State, sources: &BTreeMap<OwnedNodeId, String>) -> Hinted {
     let places = sources.iter().map(|(node, source)| format!("{source} on {}", node_name(state, node.as_str())));
     Hinted::new(
-        format!("it needs data of different nodes: {}", names(places)),
+        format!("its volumes are on different nodes: {}", names(places)),
         "bring the volumes together: skep volume move VOLUME NODE",
     )
 }

@@ -162,7 +162,8 @@ pub fn left_behind(state: &State) -> Vec<(String, Hinted)> {
         }
         let node = node.name();
         for (service, names) in by_service {
-            let message = format!("old tasks of {service} left data in anonymous volumes on {node}; new tasks lack it");
+            let message =
+                format!("old tasks of {service} left data in anonymous volumes on {node}, which new tasks don't mount");
             let all: Vec<String> = names.iter().take(explain::MAX_NAMES).map(|name| format!("{node}/{name}")).collect();
             let hint = format!(
                 "mount a named volume or a tmpfs instead, copy what you need, and run: skep volume rm {}",
@@ -211,7 +212,10 @@ pub fn divided(state: &State) -> Vec<(&Arc<Volume>, Hinted)> {
         let (service, follower) = (state.service(task.service_id())?, follower.consumer.name());
         let service = service.name();
         Some(Hinted::new(
-            format!("volume {name} has other data for {service} on {node} than for {follower} on {}", volume.hostname),
+            format!(
+                "volume {name} is not shared: {service} uses a copy on {node}, and {follower} a different one on {}",
+                volume.hostname
+            ),
             format!("save what you need from {node}, scale {service} to 0, and run: skep volume rm {node}/{name}"),
         ))
     };

@@ -129,7 +129,7 @@ pub(super) fn derive(state: &State, observed: &Observations, findings: &mut Find
                     }
                 }
                 NodeReport::Missing => {
-                    let predicate = "has unknown health: no report on its disk, memory and networks yet";
+                    let predicate = "has an unknown status: no report on its disk, memory and networks yet";
                     findings.add(finding(node, ConditionKind::NotReported, predicate).hint(on(node, "skep info")));
                 }
             }
@@ -237,7 +237,7 @@ fn shared_name(state: &State, node: &Node) -> Option<Finding> {
     let other =
         state.nodes_named(name).find(|other| is_earlier(other) && other.status().state() == NodeState::Ready)?;
     let predicate = format!(
-        "({}) has the same host name as node {}: both match node.hostname=={name}, and get its tasks and secrets",
+        "({}) has the same host name as node {}: tasks and secrets for node.hostname=={name} can go to either",
         node.id, other.id
     );
     let hint =

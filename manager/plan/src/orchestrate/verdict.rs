@@ -76,7 +76,7 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
                     Rollout::Blocked,
                     &format!(": no suitable node for {tasks}; it resumes when one is available"),
                 ),
-                _ => enter(Rollout::Done, &format!(", but no node was suitable for {tasks} at that time")),
+                _ => enter(Rollout::Done, &format!(", but {tasks} could not be scheduled at that time")),
             }
         }
         _ => None,

@@ -231,7 +231,9 @@ fn cause(reason: Refusal) -> Cow<'static, str> {
         Refusal::Plugin => "missing plugin".into(),
         Refusal::Constraint => CONSTRAINTS_NOT_SATISFIED.to_string().into(),
         Refusal::Platform => "unsupported platform".into(),
-        Refusal::Permission(permission) => format!("the setting allow-services lacks {}", permission.name()).into(),
+        Refusal::Permission(permission) => {
+            format!("the setting allow-services does not include {}", permission.name()).into()
+        }
         Refusal::HostPort => "host-mode port already in use".into(),
         Refusal::MaxReplicas => "max replicas per node limit exceeded".into(),
         Refusal::Network => "no free network address".into(),

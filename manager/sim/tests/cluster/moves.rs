@@ -230,7 +230,7 @@ fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
     }
     change_facts(&mut w, "node1", |facts| facts.volumes = Some(NodeVolumes::default()));
     let problem = &skep_domain::volumes::problems(&w.state)[0];
-    assert!(problem.text.message.contains("node host-node0 keeps the content of 1970"), "{problem:?}");
+    assert!(problem.text.message.contains("node host-node0 has a retained copy from 1970"), "{problem:?}");
     assert!(matches!(start(&mut w, "node0", MoveMode::Adopt), Err(MoveError::Outdated { .. })));
     for (node, mode) in [("node0", MoveMode::ForcedAdopt), ("node2", MoveMode::Adopt)] {
         let target = w.state.node(NodeId::new(node)).unwrap();

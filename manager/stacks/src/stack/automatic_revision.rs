@@ -52,7 +52,7 @@ pub(crate) fn create_automatic_revision(
         }
         format!("new image {digest:.19} of {name}")
     } else {
-        "adopted: the changes since the last deployment".to_owned()
+        "changes made since the last deployment".to_owned()
     };
     let request = DeployStackRequest { document: Some(document(state, present)), note, rights, ..repeated(stack) };
     let prepared = prepare(state, &request, MANAGERS, now, ids)?;

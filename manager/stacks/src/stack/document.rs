@@ -76,7 +76,7 @@ pub(super) fn read(
     let mut names = BTreeSet::new();
     let mut objects = content::objects(&content).into_iter().map(|(object, _)| object);
     if let Some(twice) = objects.find(|object| !names.insert((object.kind, object.name.clone()))) {
-        return Err(Error::refused(format!("the stack has {twice} twice"), "give one of them another name"));
+        return Err(Error::refused(format!("{twice} is defined twice in the stack"), "give one of them another name"));
     }
     Ok((content, versions))
 }

@@ -124,7 +124,7 @@ fn rejection(after: &State, spec: &ServiceSpec, survey: &ServiceSurvey, node: &N
     let (cause, hint) =
         if let Some(permission) = permissions.into_iter().find(|permission| description.forbids(*permission)) {
             (
-                format!("the setting allow-services lacks {}", permission.name()),
+                format!("the setting allow-services does not include {}", permission.name()),
                 "add that to the settings of the node, and restart its daemon",
             )
         } else if !own.is_empty() && !survey.architectures.is_empty() && !survey.architectures.iter().any(runs) {

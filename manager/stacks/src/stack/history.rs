@@ -234,7 +234,7 @@ pub(super) fn roll_back(
     };
     let mut preview = preview::run(state, goal, deployment.started_at(), ids)?;
     let note =
-        |object: &StackObject| format!("{object} was updated after revision {}, and keeps that content", target.number);
+        |object: &StackObject| format!("{object} is not rolled back: it was updated after revision {}", target.number);
     preview.lasting_notes.extend(updated.iter().map(note));
     let occasion = if deployment.undoes == 0 { Occasion::Command } else { Occasion::Recovery };
     quotas::check(state, &preview.after, &stack.id, goal.rights.is_some(), occasion)?;

@@ -387,7 +387,7 @@ fn adopt(state: &State, stack: &mut Stack, members: &[StackObject], now: UnixTim
         number: 1,
         origin: 1,
         parts: parts.iter().map(|part| part.id.clone()).collect(),
-        note: "adopted: the stack as it ran before".to_owned(),
+        note: "existing stack, before its first deployment with Skep".to_owned(),
         started_ns: now.as_ns(),
         ended_ns: now.as_ns(),
         result: DeploymentResult::Deployed.into(),

@@ -100,7 +100,7 @@ fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() ->
     deploy(false, &["service shop_late: no node can run its tasks: on n1, n2, bind source path"])?;
     ensure!(!missing.exists(), "the source was created");
     for (service, refusal) in [
-        ("image: shell, privileged: true", "the setting allow-services lacks privileged"),
+        ("image: shell, privileged: true", "the setting allow-services does not include privileged"),
         (
             r#"build: { dockerfile_inline: "FROM shell\nEXPOSE 80 81" }, deploy: { labels: { skep.http: late.test } }"#,
             "the image exposes several TCP ports: 80, 81",

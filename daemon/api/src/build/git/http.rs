@@ -123,7 +123,7 @@ impl Exchange {
         let url = Url::parse(&self.url).map_err(io::Error::other)?;
         let response = self.backend.wait(redirects.send(&self.method, url, prepare))?;
         if !response.status().is_success() {
-            return Err(io::Error::other(format!("the server answers {}", response.status())));
+            return Err(io::Error::other(format!("the server returned {}", response.status())));
         }
         if let Some((base, _)) = response.url().as_str().rsplit_once(FIRST_REQUEST) {
             shared.moved_to.replace(Some(base.to_owned()));

@@ -52,7 +52,10 @@ fn what_no_suitable_node_can_run_is_refused() {
     let table = [
         (web(|spec| reserve(spec, 0, 9 << 30)), "only 8192 MiB of memory can be reserved, not 9216"),
         (web(|spec| reserve(spec, 4_500_000_000, 0)), "only 4 CPUs can be reserved, not 4.5"),
-        (web(privileged), "on host-node0, host-node1, host-node2, the setting allow-services lacks privileged"),
+        (
+            web(privileged),
+            "on host-node0, host-node1, host-node2, the setting allow-services does not include privileged",
+        ),
         (request(encrypted), "network own can't be encrypted"),
         (request(template), "the template of secret own can't be expanded"),
         (surveyed(web(|_| {}), image), "service web: two ports"),

@@ -34,7 +34,7 @@ fn a_request_with_any_error_changes_nothing() {
         (request(last(|spec| attach(spec, "id0"))), "network id0 not found"),
         (request(last(|spec| constrain(spec, "node.labels.a==b"))), "service z: no node satisfies its placement"),
         (request(last(|spec| spec.annotations = annotations("other"))), "service other already exists"),
-        (request(last(|spec| spec.annotations = annotations("web"))), "the stack has service web twice"),
+        (request(last(|spec| spec.annotations = annotations("web"))), "service web is defined twice in the stack"),
         (
             request(with_objects(document([service("web", "2")]), "own", "")),
             "secret own: Data: a secret can't be empty",

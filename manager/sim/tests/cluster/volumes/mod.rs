@@ -651,7 +651,7 @@ fn no_task_starts_on_other_or_older_data() {
         ("node0", (1, 0, 6), None),
         ("node0", (1, 0, 4), Some("has older data")),
         ("node0", (2, 0, 9), Some("has another volume")),
-        ("node1", (1, 3, 1), Some("was given up for that on node host-node1")),
+        ("node1", (1, 3, 1), Some("was superseded by the copy on node host-node1")),
         // This node has never had the volume.
         ("node1", (2, 3, 1), None),
     ] {

@@ -141,7 +141,7 @@ fn services_follow_their_tag_skip_a_bad_image_and_obey_the_registry() -> Result<
     // Under its other address, the registry counts as another one. Its polls show that time passes.
     skep(&format!("service create -d --name other --replicas 0 --label skep.image.follow=1s {direct}"))?;
     limiter.is_closed.store(true, Ordering::SeqCst);
-    status_says("answers 429")?;
+    status_says("returned 429")?;
     lab.restart_daemon("n1")?;
     more_polls()?;
     ensure!(limiter.refused.load(Ordering::SeqCst) == 1, "a request has followed the 429");

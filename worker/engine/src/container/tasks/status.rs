@@ -63,7 +63,7 @@ pub(super) fn status(
         (Container::Running, Readiness::Failing(FailedCheck::ClosedPorts(_))) => {
             "started, did not accept connections on its published ports in time"
         }
-        (Container::Running, Readiness::Failing(_)) => "started, did not answer at its route in time",
+        (Container::Running, Readiness::Failing(_)) => "started, did not pass its HTTP readiness check in time",
         _ => message(state),
     };
     let error: String = error.chars().take(MAX_ERROR).collect();
