@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from("proto");
-    let mut files: Vec<PathBuf> =
-        std::fs::read_dir(root.join("skep/v1"))?.map(|entry| entry.map(|e| e.path())).collect::<Result<_, _>>()?;
-    files.retain(|path| path.extension().is_some_and(|e| e == "proto"));
+    let mut files: Vec<PathBuf> = std::fs::read_dir(root.join("skep/v1"))?
+        .map(|entry| entry.map(|entry| entry.path()))
+        .collect::<Result<_, _>>()?;
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "proto"));
     files.sort();
     println!("cargo:rerun-if-changed=proto/skep/v1");
     for file in &files {

@@ -95,7 +95,8 @@ fn candidates(kinds: &[Kind]) -> Result<Vec<CompletionCandidate>> {
     // Dropping the runtime would wait for a name server that does not answer.
     runtime.shutdown_background();
     // A node chooses its own host name, and the shell inserts it without quotes.
-    let is_plain = |name: &String| name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-=:".contains(c));
+    let is_plain =
+        |name: &String| name.chars().all(|character| character.is_ascii_alphanumeric() || "_.-=:".contains(character));
     let names: BTreeSet<String> = found??.into_iter().flatten().filter(is_plain).collect();
     Ok(names.into_iter().map(CompletionCandidate::new).collect())
 }

@@ -142,7 +142,7 @@ pub(crate) fn choose(name: &str) -> Result<()> {
 
 /// Whether a new context can have this name.
 pub(crate) fn is_valid_name(name: &str) -> bool {
-    let valid = |b: u8| b.is_ascii_alphanumeric() || b"_.+-".contains(&b);
+    let valid = |byte: u8| byte.is_ascii_alphanumeric() || b"_.+-".contains(&byte);
     name.len() > 1 && name.bytes().all(valid) && name.as_bytes()[0].is_ascii_alphanumeric() && name != DEFAULT
 }
 

@@ -54,7 +54,7 @@ pub fn run(binary: &dyn Binary) -> ExitCode {
 }
 
 fn arguments() -> Vec<String> {
-    std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect()
+    std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect()
 }
 
 /// Runs a helper process of a lab. `None`: the arguments name none. Call it before threads are started.
@@ -71,8 +71,8 @@ pub fn run_lab_helper() -> Option<ExitCode> {
 
 /// Whether standard output was closed by its reader, e.g. `head`. This is not reported as an error.
 fn broken_pipe(error: &anyhow::Error) -> bool {
-    let io = |e: &(dyn std::error::Error + 'static)| {
-        e.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe)
+    let io = |error: &(dyn std::error::Error + 'static)| {
+        error.downcast_ref::<std::io::Error>().is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
     };
     error.is::<ui::output::StandardOutput>() && error.chain().any(io)
 }

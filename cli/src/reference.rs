@@ -49,7 +49,10 @@ impl Page {
             self.text += &format!("Also: {}.\n", aliases.join(", "));
         }
         if command.has_subcommands() {
-            return command.get_subcommands().filter(|c| !c.is_hide_set()).for_each(|command| self.add(command, &path));
+            return command
+                .get_subcommands()
+                .filter(|subcommand| !subcommand.is_hide_set())
+                .for_each(|command| self.add(command, &path));
         }
         let usage = command.clone().render_usage().to_string();
         let usage: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
@@ -97,8 +100,11 @@ fn row(argument: &Arg) -> String {
 
 /// Escapes what Markdown would take as markup. Text in backticks stays as it is.
 fn escape(text: &str) -> String {
-    let escaped =
-        |part: &str| ["\\", "<", "*", "["].iter().fold(part.to_owned(), |s, c| s.replace(c, &format!("\\{c}")));
+    let escaped = |part: &str| {
+        ["\\", "<", "*", "["]
+            .iter()
+            .fold(part.to_owned(), |text, special| text.replace(special, &format!("\\{special}")))
+    };
     let parts = text.split('`').enumerate().map(|(at, part)| if at % 2 == 0 { escaped(part) } else { part.to_owned() });
     parts.collect::<Vec<_>>().join("`")
 }

@@ -286,7 +286,7 @@ impl SshAddress {
             return Err(AddressError::Port(place.to_owned()));
         }
         let socket = uri.path().trim_end_matches('/');
-        if !socket.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-".contains(&b)) {
+        if !socket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
             return Err(AddressError::SocketPath(socket.to_owned()));
         }
         let given = |part: &str| (!part.is_empty()).then(|| part.to_owned());

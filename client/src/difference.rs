@@ -198,7 +198,10 @@ mod tests {
             (json!({ "L": [{ "A": 1, "B": null }] }), json!({ "L": [{ "A": 1 }] }), vec![]),
         ] {
             let found = differences(&before, &after);
-            let found: Vec<_> = found.iter().map(|d| (d.path.as_str(), d.before.as_str(), d.after.as_str())).collect();
+            let found: Vec<_> = found
+                .iter()
+                .map(|difference| (difference.path.as_str(), difference.before.as_str(), difference.after.as_str()))
+                .collect();
             assert_eq!(found, expected);
         }
     }

@@ -152,7 +152,7 @@ pub fn ulimit(text: &str) -> Option<&'static str> {
 /// Parses an SELinux option, `type:spc_t` or `type=spc_t`. Returns the part of the label and its value.
 pub fn selinux_option(text: &str) -> Option<(&str, &str)> {
     let (part, value) = text.split_once([':', '='])?;
-    let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"_.:,-".contains(&b);
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.:,-".contains(&byte);
     (SELINUX_PARTS.contains(&part) && !value.is_empty() && value.bytes().all(is_plain)).then_some((part, value))
 }
 
@@ -164,7 +164,7 @@ enum SysctlNamespace {
 }
 
 fn sysctl_namespace(name: &str) -> Option<SysctlNamespace> {
-    let plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b)) && !name.contains("..");
+    let plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) && !name.contains("..");
     if !plain {
         return None;
     }
@@ -280,10 +280,10 @@ pub fn tmpfs_option(option: &str) -> Option<TmpfsOption<'_>> {
             "uid" | "gid" => is_number(10),
             "mode" => is_number(8),
             "size" | "nr_inodes" | "nr_blocks" => {
-                let digits = value.trim_end_matches(|c: char| "kKmMgG%".contains(c));
+                let digits = value.trim_end_matches(|character: char| "kKmMgG%".contains(character));
                 value.len() <= digits.len() + 1 && digits.parse::<u64>().is_ok()
             }
-            "mpol" => value.chars().all(|c| c.is_ascii_alphanumeric() || "=:,-".contains(c)),
+            "mpol" => value.chars().all(|character| character.is_ascii_alphanumeric() || "=:,-".contains(character)),
             _ => false,
         };
         return valid.then_some(Parameter(name, value));

@@ -47,7 +47,9 @@ impl<'a> Parts<'a> {
 pub fn split_domain(text: &str) -> (&str, &str) {
     match text.split_once('/') {
         Some((first, rest))
-            if first == "localhost" || first.contains(['.', ':']) || first.bytes().any(|b| b.is_ascii_uppercase()) =>
+            if first == "localhost"
+                || first.contains(['.', ':'])
+                || first.bytes().any(|byte| byte.is_ascii_uppercase()) =>
         {
             (if first == LEGACY_DOMAIN { DEFAULT_DOMAIN } else { first }, rest)
         }
@@ -57,7 +59,7 @@ pub fn split_domain(text: &str) -> (&str, &str) {
 
 /// Whether a text has the form of the id of an image.
 pub fn looks_like_id(text: &str) -> bool {
-    text.len() == 64 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+    text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 #[cfg(test)]

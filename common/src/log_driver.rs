@@ -75,7 +75,7 @@ fn host(target: &str, port: u16) -> Option<(String, u16)> {
         _ => (target, port),
     };
     let host = host.trim_matches(['[', ']']);
-    let is_name = !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b));
+    let is_name = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
     (is_name || host.parse::<IpAddr>().is_ok()).then(|| (host.to_owned(), given))
 }
 

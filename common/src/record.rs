@@ -135,7 +135,8 @@ mod tests {
 
     fn text(content: &[u8]) -> Result<String, String> {
         let text = String::from_utf8(content.to_vec()).map_err(|error| error.to_string())?;
-        let is_sentence = text.ends_with('.') && !text.contains(|c: char| c == '-' || c.is_ascii_digit());
+        let is_sentence =
+            text.ends_with('.') && !text.contains(|character: char| character == '-' || character.is_ascii_digit());
         if is_sentence { Ok(text) } else { Err("it is no sentence".to_owned()) }
     }
 

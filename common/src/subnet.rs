@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn overlaps_is_symmetric_and_false_for_adjacent_subnets() {
-        let s = |t: &str| t.parse::<Ipv4Net>().unwrap();
+        let s = |text: &str| text.parse::<Ipv4Net>().unwrap();
         for (a, b, expected) in [
             ("10.0.0.0/8", "10.9.0.0/16", true),
             ("10.0.0.0/24", "10.0.1.0/24", false),

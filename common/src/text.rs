@@ -14,9 +14,9 @@ pub fn is_printable(c: char) -> bool {
 /// assert_eq!(skep_common::text::line("a\n\x1b[2Jb", 6), "a \u{fffd}[2J");
 /// ```
 pub fn line(text: &str, max_chars: usize) -> String {
-    let replace = |c: char| match c {
-        c if is_printable(c) => c,
-        c if c.is_whitespace() => ' ',
+    let replace = |character: char| match character {
+        character if is_printable(character) => character,
+        character if character.is_whitespace() => ' ',
         _ => char::REPLACEMENT_CHARACTER,
     };
     text.chars().take(max_chars).map(replace).collect()
@@ -27,7 +27,10 @@ pub fn without_colours(text: &str) -> String {
     let mut pieces = text.split("\x1b[");
     let mut plain = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
-        match piece.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';' || c == ':').strip_prefix('m') {
+        match piece
+            .trim_start_matches(|character: char| character.is_ascii_digit() || character == ';' || character == ':')
+            .strip_prefix('m')
+        {
             Some(rest) => plain.push_str(rest),
             None => plain.extend(["\x1b[", piece]),
         }
@@ -49,6 +52,10 @@ pub fn message(text: &str, max_chars: usize) -> String {
 /// assert_eq!(skep_common::text::lines("a\r\n\tb\rc"), "a\r\n\tb\u{fffd}c");
 /// ```
 pub fn lines(text: &str) -> String {
-    let is_kept = |at: usize, c: char| is_printable(c) || c == '\n' || c == '\t' || text[at..].starts_with("\r\n");
-    text.char_indices().map(|(at, c)| if is_kept(at, c) { c } else { char::REPLACEMENT_CHARACTER }).collect()
+    let is_kept = |at: usize, character: char| {
+        is_printable(character) || character == '\n' || character == '\t' || text[at..].starts_with("\r\n")
+    };
+    text.char_indices()
+        .map(|(at, character)| if is_kept(at, character) { character } else { char::REPLACEMENT_CHARACTER })
+        .collect()
 }

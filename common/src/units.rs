@@ -22,7 +22,7 @@ pub fn long_duration(text: &str) -> Option<Duration> {
 /// Parses a size in bytes: `4096`, `10m`, `1.5GiB`. Units are powers of 1024. Upper and lower case, and the suffixes
 /// `b` and `ib`, make no difference.
 pub fn size(text: &str) -> Option<u64> {
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let number = text.trim_end_matches(|character: char| character.is_ascii_alphabetic());
     let unit: u64 = match text[number.len()..].to_ascii_lowercase().as_str() {
         "" | "b" => 1,
         "k" | "kb" | "kib" => 1 << 10,
@@ -33,7 +33,7 @@ pub fn size(text: &str) -> Option<u64> {
     };
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     // `parse` would accept a sign.
-    if !whole.bytes().chain(fraction.bytes()).all(|b| b.is_ascii_digit()) {
+    if !whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit()) {
         return None;
     }
     let fraction: f64 = format!("0.{fraction}").parse().ok()?;
@@ -87,7 +87,7 @@ mod tests {
             ("-1s", None),
             ("1s2", None),
         ] {
-            assert_eq!(duration(text).map(|d| d.as_millis()), millis, "{text:?}");
+            assert_eq!(duration(text).map(|duration| duration.as_millis()), millis, "{text:?}");
         }
     }
 

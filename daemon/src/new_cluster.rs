@@ -177,7 +177,7 @@ mod tests {
                 spec: ClusterSpec::default(),
             };
             let objects =
-                first_objects(&cluster_settings, &root, &mut skep_proto::id::new).map_err(|e| e.to_string())?;
+                first_objects(&cluster_settings, &root, &mut skep_proto::id::new).map_err(|error| error.to_string())?;
             let network = objects.into_iter().find_map(|action| match action.kind {
                 Some(action::Kind::Put(Object { kind: Some(object::Kind::Network(network)) })) => Some(network.subnet),
                 _ => None,

@@ -11,10 +11,10 @@ use std::collections::BTreeSet;
 use fixtures::{Stepper, spec};
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
+use skep_admission::untrusted::{self, Reporter, Untrusted};
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
-use skep_admission::untrusted::{Reporter, Untrusted, self};
 
 const HOSTILE: &NodeId = NodeId::new("node0");
 const OTHER: &NodeId = NodeId::new("node1");
@@ -30,7 +30,7 @@ fn check<T: Untrusted + Message + Default>(input: &[u8], world: &Stepper) -> Opt
 }
 
 fn assert_printable(text: &str) {
-    assert!(!text.contains(|c: char| c.is_control() && !"\n\t".contains(c)), "{text:?}");
+    assert!(!text.contains(|character: char| character.is_control() && !"\n\t".contains(character)), "{text:?}");
 }
 
 fuzz_target!(|input: &[u8]| {

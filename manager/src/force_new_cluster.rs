@@ -18,7 +18,7 @@ pub(crate) fn sole_manager(state: &State, node_id: &NodeId, raft_id: u64, addres
 /// Raises the generations: nodes may have newer ones from the lost managers, and they refuse older ones. If the state
 /// has this manager's new Raft id, this was done before.
 fn raise_generations(state: &State, node_id: &NodeId, raft_id: u64, now: UnixTime) -> Option<Action> {
-    let is_done = state.node(node_id).is_some_and(|n| n.raft_id() == Some(raft_id));
+    let is_done = state.node(node_id).is_some_and(|node| node.raft_id() == Some(raft_id));
     let mut cluster = state.cluster().filter(|_| !is_done)?.as_ref().clone();
     cluster.raise_generations(now);
     cluster.restored = false;
@@ -26,7 +26,8 @@ fn raise_generations(state: &State, node_id: &NodeId, raft_id: u64, now: UnixTim
 }
 
 fn make_manager(node: &Node, raft_id: u64, address: &str) -> Vec<Action> {
-    let is_listed = node.manager.as_ref().is_some_and(|m| m.raft_id == raft_id && m.address == address);
+    let is_listed =
+        node.manager.as_ref().is_some_and(|manager| manager.raft_id == raft_id && manager.address == address);
     let mut actions = set_role(node, Role::Manager);
     if !is_listed {
         let manager = ManagerInfo { raft_id, address: address.to_owned(), ..ManagerInfo::default() };
@@ -88,9 +89,9 @@ mod tests {
         assert_eq!(reply.refusal, None);
         let shown: Vec<_> = state
             .nodes()
-            .map(|n| {
-                let manager = n.manager.as_ref().map(|m| (m.raft_id, m.address.as_str()));
-                (n.id.as_str(), n.spec.clone().unwrap_or_default().role(), manager)
+            .map(|node| {
+                let manager = node.manager.as_ref().map(|manager| (manager.raft_id, manager.address.as_str()));
+                (node.id.as_str(), node.spec.clone().unwrap_or_default().role(), manager)
             })
             .collect();
         let expected = [
@@ -101,7 +102,7 @@ mod tests {
             ("w", Role::Worker, None),
         ];
         assert_eq!(shown, expected);
-        let base = |state: &State| state.cluster().map(|c| c.generation_base);
+        let base = |state: &State| state.cluster().map(|cluster| cluster.generation_base);
         assert_eq!(base(&state), Some(GENERATION_OFFSET));
         assert_eq!(sole_manager(&state, NodeId::new("a"), 7, "new:2377", UnixTime::EPOCH), Vec::new());
         // Forcing a new cluster again raises the generations again. Of two clusters with the same state, the later one

@@ -307,7 +307,7 @@ impl Manager {
     pub async fn bootstrap(&self, first: Vec<Action>) -> Result<(), Error> {
         self.raft.bootstrap().await?;
         let mut leadership = self.raft.leadership();
-        let led = tokio::time::timeout(JOIN_DEADLINE, leadership.wait_for(|l| l.is_self)).await;
+        let led = tokio::time::timeout(JOIN_DEADLINE, leadership.wait_for(|leadership| leadership.is_self)).await;
         if !matches!(led, Ok(Ok(_))) {
             return Err(Error::Membership {
                 address: self.address.clone(),
@@ -459,8 +459,8 @@ impl Manager {
         let view = self.store.view();
         view.state
             .managers()
-            .filter(|n| self.node_id != n.id())
-            .filter_map(|n| n.manager.as_ref().map(|m| m.address.clone()))
+            .filter(|node| self.node_id != node.id())
+            .filter_map(|node| node.manager.as_ref().map(|manager| manager.address.clone()))
             .collect()
     }
 

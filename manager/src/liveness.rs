@@ -83,7 +83,7 @@ impl Liveness {
             self.set_locked_out(id, None);
         }
         if before != answer {
-            self.changed.send_modify(|n| *n += 1);
+            self.changed.send_modify(|count| *count += 1);
         }
     }
 
@@ -99,7 +99,7 @@ impl Liveness {
             None => self.locked_out.lock().remove(id),
         };
         if before != reason {
-            self.changed.send_modify(|n| *n += 1);
+            self.changed.send_modify(|count| *count += 1);
         }
     }
 
@@ -108,8 +108,9 @@ impl Liveness {
         let now = self.clock(now);
         let mut disconnected = self.disconnected.lock();
         for (before, after) in changed {
-            let is_disconnected =
-                |node: &&Arc<Node>| node.status.as_ref().is_some_and(|s| s.state() == NodeState::Disconnected);
+            let is_disconnected = |node: &&Arc<Node>| {
+                node.status.as_ref().is_some_and(|status| status.state() == NodeState::Disconnected)
+            };
             match (after.as_ref().filter(is_disconnected), before) {
                 (Some(node), _) if disconnected.contains_key(node.id()) => {}
                 (Some(node), _) => drop(disconnected.insert(node.id().to_owned(), now)),
@@ -148,7 +149,7 @@ impl Liveness {
         for beat in beats {
             let entry = known.heartbeats.get_mut(beat.node_id());
             let before = entry.as_deref().copied();
-            let acknowledged = beat.applied_generation.max(before.map_or(0, |b| b.acknowledged));
+            let acknowledged = beat.applied_generation.max(before.map_or(0, |before| before.acknowledged));
             let at = match before {
                 // Heartbeats may arrive in a different order than they were sent.
                 Some(before) if beat.heard => before.at.max(now),
@@ -158,8 +159,8 @@ impl Liveness {
                 None => continue,
             };
             // Heartbeats are sent separately, and may arrive after the message that the node has left.
-            let left = beat.left || before.is_some_and(|b| b.left);
-            has_news |= before.is_none_or(|b| b.acknowledged != acknowledged || b.left != left);
+            let left = beat.left || before.is_some_and(|before| before.left);
+            has_news |= before.is_none_or(|before| before.acknowledged != acknowledged || before.left != left);
             let heartbeat = Heartbeat { at, acknowledged, left };
             match entry {
                 Some(entry) => *entry = heartbeat,
@@ -168,7 +169,7 @@ impl Liveness {
         }
         drop(known);
         if has_news {
-            self.changed.send_modify(|n| *n += 1);
+            self.changed.send_modify(|count| *count += 1);
         }
     }
 

@@ -68,7 +68,7 @@ impl peers_server::Peers for PeersService {
             return Err(Status::failed_precondition(reason));
         }
         let raft_id = request.raft_id;
-        let other = view.state.managers().find(|n| n.id != node.id && n.raft_id() == Some(raft_id));
+        let other = view.state.managers().find(|other| other.id != node.id && other.raft_id() == Some(raft_id));
         if let Some(other) = other.filter(|_| raft_id != 0) {
             return Err(Status::already_exists(format!(
                 "node {} has the Raft id {raft_id}; choose another one",
@@ -76,8 +76,10 @@ impl peers_server::Peers for PeersService {
             )));
         }
         validate::manager_address(&view.state, &request.address).map_err(invalid)?;
-        let has = |n: &Node| n.id != node.id && n.manager.as_ref().is_some_and(|m| m.address == request.address);
-        if let Some(owner) = view.state.managers().find(|n| has(n)) {
+        let has = |other: &Node| {
+            other.id != node.id && other.manager.as_ref().is_some_and(|manager| manager.address == request.address)
+        };
+        if let Some(owner) = view.state.managers().find(|node| has(node)) {
             let name = owner.description().hostname.as_str();
             return Err(Status::already_exists(format!(
                 "address {} belongs to manager {name} (node {}): choose another address with --advertise-addr, \
@@ -92,8 +94,9 @@ impl peers_server::Peers for PeersService {
         // Other members with this address or with the node's former Raft id are this node before it lost its log.
         let former = node.raft_id();
         let members = self.control.raft.members().into_iter();
-        let former = members.filter(|m| m.id != raft_id && (m.address == request.address || Some(m.id) == former));
-        let former = former.map(|m| m.id).collect();
+        let former = members
+            .filter(|member| member.id != raft_id && (member.address == request.address || Some(member.id) == former));
+        let former = former.map(|member| member.id).collect();
         let added = self.control.raft.replace_members(&former, raft_id, &request.address);
         match tokio::time::timeout(MEMBERSHIP_DEADLINE, added).await {
             Ok(Ok(())) => Ok(Response::new(Empty {})),
@@ -225,7 +228,7 @@ fn is_not_member(error: &raft::Error) -> bool {
 /// Removes a manager from the Raft group, then from the state's list of managers.
 pub(crate) async fn remove_member(control: &Control, node_id: &NodeId) -> Result<(), Status> {
     let view = control.store.view();
-    let Some(manager) = view.state.node(node_id).and_then(|n| n.manager.clone()) else { return Ok(()) };
+    let Some(manager) = view.state.node(node_id).and_then(|node| node.manager.clone()) else { return Ok(()) };
     match tokio::time::timeout(MEMBERSHIP_DEADLINE, control.raft.remove_member(manager.raft_id)).await {
         // Already removed by an earlier attempt.
         Ok(Ok(()) | Err(raft::Error::UnknownMember { .. })) => {}

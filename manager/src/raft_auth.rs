@@ -176,8 +176,8 @@ mod tests {
     #[test]
     fn managers_accept_the_proofs_of_all_keys_that_they_know() {
         let roots: [RootCa; 5] = std::array::from_fn(|_| RootCa::create(SystemTime::now()).unwrap());
-        let pem = |n: usize| roots[n].certificate_pem().to_owned();
-        let stored = |n: usize, former_pem| skep_proto::v1::RootCa { former_pem, ..roots[n].to_stored() };
+        let pem = |index: usize| roots[index].certificate_pem().to_owned();
+        let stored = |index: usize, former_pem| skep_proto::v1::RootCa { former_pem, ..roots[index].to_stored() };
         let rotation = RootRotation { root_ca: Some(stored(2, pem(1))), join_tokens: None };
         let cluster = Cluster {
             id: "c".into(),
@@ -244,6 +244,6 @@ mod tests {
         for (row, (node_id, role, id, proof, expected)) in table.into_iter().enumerate() {
             assert_eq!(ask(node_id, role, id, proof), expected, "row {row}: {node_id} as {id}");
         }
-        assert_eq!(authorizer.authorize(&Extensions::new(), 1).map_err(|s| s.code()), UNPROVEN);
+        assert_eq!(authorizer.authorize(&Extensions::new(), 1).map_err(|status| status.code()), UNPROVEN);
     }
 }

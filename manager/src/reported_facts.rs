@@ -141,8 +141,8 @@ mod tests {
     #[test]
     fn a_flood_of_facts_is_merged_and_the_last_ones_arrive() {
         let (reported, node, state, now) = (ReportedFacts::default(), NodeId::new("n"), cluster(), Instant::now());
-        let forwarded = (0..1000).filter(|n| {
-            reported.receive(node, ahead(*n));
+        let forwarded = (0..1000).filter(|number| {
+            reported.receive(node, ahead(*number));
             reported.take_due(node, &state, now).is_some()
         });
         assert!(forwarded.count() <= 80);

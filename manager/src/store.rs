@@ -335,10 +335,10 @@ mod tests {
 
     #[test]
     fn actions_are_split_in_order_and_within_the_size_limit() {
-        let actions: Vec<Action> = (0..100).map(|i| action(&format!("task-{i:03}"))).collect();
+        let actions: Vec<Action> = (0..100).map(|number| action(&format!("task-{number:03}"))).collect();
         let parts: Vec<_> = split_by_size(actions.clone(), 100).collect();
         assert!(parts.len() > 1);
-        assert!(parts.iter().all(|part| part.iter().map(|a| a.encoded_len() + 6).sum::<usize>() <= 100));
+        assert!(parts.iter().all(|part| part.iter().map(|action| action.encoded_len() + 6).sum::<usize>() <= 100));
         assert_eq!(parts.into_iter().flatten().collect::<Vec<_>>(), actions);
         assert_eq!(split_by_size(vec![action(&"x".repeat(500))], 100).count(), 1);
         assert_eq!(split_by_size(Vec::new(), 100).count(), 0);

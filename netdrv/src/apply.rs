@@ -71,7 +71,8 @@ pub(crate) async fn apply(
     let mut failures = Vec::new();
     let mut rest = steps;
     while let Some(first) = rest.first() {
-        let same = rest.iter().take_while(|s| s.phase == first.phase && s.namespace == first.namespace).count();
+        let same =
+            rest.iter().take_while(|step| step.phase == first.phase && step.namespace == first.namespace).count();
         let (now, later) = rest.split_at(same);
         rest = later;
         let results = apply_group(open_namespaces, &first.namespace, now).await;
@@ -166,15 +167,16 @@ async fn apply_group(open_namespaces: &mut OpenNamespaces, namespace: &Namespace
     let Some(netns) = open_namespaces.get_mut(namespace) else {
         return steps.iter().map(|_| Err(Error::NoNamespace(namespace.clone()))).collect();
     };
-    let names: Vec<_> = steps.iter().flat_map(|s| needed_links(&s.op)).collect();
+    let names: Vec<_> = steps.iter().flat_map(|step| needed_links(&step.op)).collect();
     if let Err(error) = netns.learn(&names).await {
         // Each affected step reports the missing link.
         tracing::debug!(namespace = %namespace, %error, "links not read");
     }
     let mut results = Vec::with_capacity(steps.len());
     // Sysctls are written together. An nftables transaction is one step.
-    let (settings, others): (Vec<&Step>, Vec<&Step>) = steps.iter().partition(|s| matches!(s.op, Op::SetSysctl { .. }));
-    let settings: Vec<_> = settings.iter().filter_map(|s| setting(&s.op)).collect();
+    let (settings, others): (Vec<&Step>, Vec<&Step>) =
+        steps.iter().partition(|step| matches!(step.op, Op::SetSysctl { .. }));
+    let settings: Vec<_> = settings.iter().filter_map(|step| setting(&step.op)).collect();
     let written = if settings.is_empty() { None } else { netns.set_sysctls(settings).await.err() };
     for chunk in others.chunks(MAX_IN_FLIGHT) {
         // In the firewall phase, there is one step for each namespace.
@@ -345,7 +347,7 @@ async fn link_state(netns: &OpenNamespace, op: &Op) -> Result<()> {
             netns.link.change(netns.index(name)?, &change).await?;
         }
         Op::SetMaster { name, master } => {
-            let master = master.as_deref().map(|m| netns.index(m)).transpose()?;
+            let master = master.as_deref().map(|master| netns.index(master)).transpose()?;
             netns.link.set_master(netns.index(name)?, master).await?;
         }
         Op::SetPort { name, flags } => {
@@ -440,25 +442,32 @@ pub(crate) async fn flush(open_namespaces: &OpenNamespaces, flushes: Vec<Flush>)
 /// Deletes tracked connections of one address family in one namespace.
 async fn flush_in(netns: &OpenNamespace, flushes: &[Flush]) -> Result<()> {
     let mut own = BTreeSet::new();
-    if flushes.iter().any(|f| f.destination == Some(CalledAddress::Own)) {
-        own.extend(netns.link.addresses().await?.into_iter().map(|a| a.net.addr()));
+    if flushes.iter().any(|flush| flush.destination == Some(CalledAddress::Own)) {
+        own.extend(netns.link.addresses().await?.into_iter().map(|address| address.net.addr()));
     }
     let namespace = netns.namespace.clone();
-    let wanted: Vec<_> =
-        flushes.iter().map(|f| (filter(f), f.destination == Some(CalledAddress::Own), f.unanswered)).collect();
+    let wanted: Vec<_> = flushes
+        .iter()
+        .map(|flush| (filter(flush), flush.destination == Some(CalledAddress::Own), flush.unanswered))
+        .collect();
     // The kernel filters by the fields that all flushes have in common.
-    let protocol = flushes.first().and_then(|f| f.protocol).filter(|p| flushes.iter().all(|f| f.protocol == Some(*p)));
+    let protocol = flushes
+        .first()
+        .and_then(|flush| flush.protocol)
+        .filter(|protocol| flushes.iter().all(|flush| flush.protocol == Some(*protocol)));
     let v6 = flushes.iter().any(|flush| flush.family == Family::Ip6);
-    let shared = Filter { v6, protocol: protocol.map(|p| p.number()), ..Filter::default() };
+    let shared = Filter { v6, protocol: protocol.map(|protocol| protocol.number()), ..Filter::default() };
     let work = move || -> conntrack::Result<()> {
         let mut socket = conntrack::Socket::open(&namespace)?;
         let called = |to: IpAddr| to.is_loopback() || own.contains(&to);
-        let any = |e: &Entry| {
-            if ICMP.contains(&e.protocol) {
+        let any = |entry: &Entry| {
+            if ICMP.contains(&entry.protocol) {
                 return false;
             }
             wanted.iter().any(|(filter, own, unanswered)| {
-                filter.matches(e) && (!own || called(e.original.destination.ip())) && (!unanswered || !e.is_answered())
+                filter.matches(entry)
+                    && (!own || called(entry.original.destination.ip()))
+                    && (!unanswered || !entry.is_answered())
             })
         };
         for _ in 0..FLUSH.1 {
@@ -479,7 +488,7 @@ fn filter(flush: &Flush) -> Filter {
     };
     Filter {
         v6: flush.family == Family::Ip6,
-        protocol: flush.protocol.map(|p| p.number()),
+        protocol: flush.protocol.map(|protocol| protocol.number()),
         original: Tuple { destination, destination_port: flush.port, ..Tuple::default() },
         reply: Tuple { source: flush.endpoint, ..Tuple::default() },
     }

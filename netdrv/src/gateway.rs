@@ -35,7 +35,7 @@ impl Leases {
     pub(crate) fn adopt(&mut self, sandbox: &str, address: Ipv4Addr) {
         let free = self.subnet.contains(&address)
             && address != self.subnet.host()
-            && !self.held.values().any(|a| *a == address);
+            && !self.held.values().any(|held| *held == address);
         if free && !self.held.contains_key(sandbox) {
             self.last = self.last.max(u32::from(address) - u32::from(self.subnet.network()));
             self.held.insert(sandbox.to_owned(), address);
@@ -56,9 +56,10 @@ impl Leases {
         let hosts = self.subnet.host_count();
         // Among n + 1 candidates, at least one is not one of the n addresses in use.
         let tries = u32::try_from(taken.len()).unwrap_or(u32::MAX).saturating_add(1).min(hosts);
-        let candidate = |i: u32| (self.last.wrapping_add(i) % hosts.max(1)) + 1;
-        let found =
-            (0..tries).map(candidate).find_map(|n| Some((n, self.subnet.nth(n)?)).filter(|(_, a)| !taken.contains(a)));
+        let candidate = |attempt: u32| (self.last.wrapping_add(attempt) % hosts.max(1)) + 1;
+        let found = (0..tries).map(candidate).find_map(|offset| {
+            Some((offset, self.subnet.nth(offset)?)).filter(|(_, address)| !taken.contains(address))
+        });
         let (n, address) = found.ok_or(Error::GatewayFull(self.subnet))?;
         self.last = n;
         self.held.insert(sandbox.to_owned(), address);
@@ -83,10 +84,10 @@ mod tests {
     #[test]
     fn free_addresses_are_reused_late() {
         let mut leases = Leases::new("172.19.0.0/29".parse().unwrap());
-        let given: Vec<_> = ["a", "b", "c"].iter().map(|s| leases.lease(s).unwrap()).collect();
+        let given: Vec<_> = ["a", "b", "c"].iter().map(|sandbox| leases.lease(sandbox).unwrap()).collect();
         assert_eq!(given, [ip(2), ip(3), ip(4)]);
         assert_eq!(leases.lease("b").unwrap(), ip(3));
-        leases.retain(|s| s != "a");
+        leases.retain(|sandbox| sandbox != "a");
         assert_eq!(leases.lease("d").unwrap(), ip(5), "the freed one rests");
         assert_eq!((leases.lease("e").unwrap(), leases.lease("f").unwrap()), (ip(6), ip(2)));
         assert!(matches!(leases.lease("g"), Err(Error::GatewayFull(_))));
@@ -100,7 +101,7 @@ mod tests {
         leases.adopt("c", ip(1));
         leases.adopt("d", Ipv4Addr::new(10, 0, 0, 1));
         assert_eq!(leases.lease("a").unwrap(), ip(9));
-        assert_eq!(["b", "c", "d"].map(|s| leases.lease(s).unwrap()), [ip(10), ip(11), ip(12)]);
+        assert_eq!(["b", "c", "d"].map(|sandbox| leases.lease(sandbox).unwrap()), [ip(10), ip(11), ip(12)]);
         leases.set_subnet("172.19.0.1/24".parse().unwrap());
         assert_eq!(leases.lease("a").unwrap(), ip(9));
     }

@@ -103,7 +103,7 @@ impl Config {
     fn names(&self) -> Result<plan::Config> {
         let word = |text: &str, most: usize| {
             (1..=most).contains(&text.len())
-                && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
+                && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
         };
         if !word(&self.prefix, 4) {
             return Err(Error::Config(format!("link prefix {:?} has not 1 to 4 letters or digits", self.prefix)));

@@ -38,9 +38,9 @@ pub(crate) async fn observe(
         // Only balancers have a bridge with forwarding entries.
         when(matches!(namespace, NamespaceId::Balancer(_)), || handle.fdb()),
     )?;
-    let names: BTreeMap<u32, String> = links.iter().map(|l| (l.index, l.name.clone())).collect();
+    let names: BTreeMap<u32, String> = links.iter().map(|link| (link.index, link.name.clone())).collect();
     let mut observed = ObservedState {
-        links: links.iter().filter_map(|l| seen_link(l, &names)).collect(),
+        links: links.iter().filter_map(|link| seen_link(link, &names)).collect(),
         ..ObservedState::default()
     };
     for address in addresses {
@@ -77,7 +77,7 @@ fn seen_link(link: &link::Link, names: &BTreeMap<u32, String>) -> Option<(String
         mac: link.mac,
         mtu: link.mtu,
         up: link.up,
-        master: link.master.and_then(|m| names.get(&m).cloned()),
+        master: link.master.and_then(|master| names.get(&master).cloned()),
         port: link.port.map(flags).unwrap_or_default(),
     };
     (link.name != "lo").then(|| (link.name.clone(), observed))
@@ -106,9 +106,9 @@ fn add_routes(
 ) {
     for route in routes {
         let Some(via) = route.via else { continue };
-        let Some(dev) = route.device.and_then(|d| names.get(&d)) else { continue };
+        let Some(dev) = route.device.and_then(|device| names.get(&device)) else { continue };
         let usual = if via.is_ipv4() { 0 } else { IPV6_METRIC };
-        if route.kind != RouteType::Unicast || route.metric.is_some_and(|m| m != usual) {
+        if route.kind != RouteType::Unicast || route.metric.is_some_and(|metric| metric != usual) {
             continue;
         }
         let key = RouteKey { table: route.table, destination: route.destination };
@@ -146,7 +146,9 @@ fn add_neighbours(
 
 /// The current values of the sysctls that Skep sets. If this kernel doesn't have one, it counts as set.
 async fn sysctls(netns: &OpenNamespace, cached: Option<&ObservedState>) -> Result<BTreeMap<String, String>> {
-    let Some(set) = cached.map(|b| b.sysctls.clone()).filter(|s| !s.is_empty()) else { return Ok(BTreeMap::new()) };
+    let Some(set) = cached.map(|cached| cached.sysctls.clone()).filter(|sysctls| !sysctls.is_empty()) else {
+        return Ok(BTreeMap::new());
+    };
     let namespace = netns.namespace.clone();
     let read = move || {
         namespace.run(|| {

@@ -89,14 +89,14 @@ impl OpenNamespace {
     /// Lists all links, and stores their indexes.
     pub(crate) async fn links(&mut self) -> Result<Vec<Link>> {
         let links = self.link.links().await?;
-        self.indexes = links.iter().map(|l| (l.name.clone(), l.index)).collect();
+        self.indexes = links.iter().map(|link| (link.name.clone(), link.index)).collect();
         Ok(links)
     }
 
     /// Looks up the unknown indexes of `names`. For a link that doesn't exist, [`OpenNamespace::index`] then returns an
     /// error.
     pub(crate) async fn learn(&mut self, names: &[&str]) -> Result<()> {
-        let unknown: BTreeSet<&str> = names.iter().filter(|n| !self.indexes.contains_key(**n)).copied().collect();
+        let unknown: BTreeSet<&str> = names.iter().filter(|name| !self.indexes.contains_key(**name)).copied().collect();
         if unknown.len() > MAX_SINGLE_LOOKUPS {
             self.links().await?;
             return Ok(());
@@ -145,7 +145,7 @@ impl OpenNamespace {
                 Ok(socket.generation()?.id)
             })
             .await?;
-        self.generation = Some(after).filter(|after| before.is_some_and(|b| b.wrapping_add(1) == *after));
+        self.generation = Some(after).filter(|after| before.is_some_and(|before| before.wrapping_add(1) == *after));
         Ok(())
     }
 
@@ -181,7 +181,7 @@ impl OpenNamespace {
             if settings.iter().any(|(key, value)| key == FORWARD_IPV6 && value == "1") {
                 namespace.run(keep_advertised_routes)?;
             }
-            let mut rest: Vec<_> = settings.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
+            let mut rest: Vec<_> = settings.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
             rest.retain(|(key, _)| {
                 let is_current = |default| namespace.sysctl(key).is_ok_and(|current| current == default);
                 sysctl::replaced_default(key).is_none_or(is_current)
@@ -191,7 +191,7 @@ impl OpenNamespace {
                     Err(ns::Error::Sysctl { key, source })
                         if source.kind() == std::io::ErrorKind::NotFound && sysctl::is_optional(&key) =>
                     {
-                        rest.retain(|(k, _)| *k != key);
+                        rest.retain(|(other, _)| *other != key);
                     }
                     other => return other,
                 }

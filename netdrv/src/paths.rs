@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn all_paths_are_measured_in_turn() {
-        let paths = (0..100).map(|n| (path(n), (String::new(), Ipv4Addr::UNSPECIFIED))).collect();
+        let paths = (0..100).map(|number| (path(number), (String::new(), Ipv4Addr::UNSPECIFIED))).collect();
         let first = next(&paths, None);
         let second = next(&paths, first.last().map(|(path, _)| *path));
         assert_eq!((first.len(), second.len()), (MAX_PARALLEL_PROBES, MAX_PARALLEL_PROBES));

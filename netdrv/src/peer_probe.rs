@@ -209,7 +209,9 @@ mod tests {
 
     fn peers(count: usize, has_ready_task: bool) -> BTreeMap<PeerPath, ProbeTarget> {
         let target = ProbeTarget { network: "net".into(), balancer: Ipv4Addr::UNSPECIFIED, has_ready_task };
-        (0..count).map(|n| (PeerPath { node_id: format!("n{n}"), encrypted: false }, target.clone())).collect()
+        (0..count)
+            .map(|number| (PeerPath { node_id: format!("n{number}"), encrypted: false }, target.clone()))
+            .collect()
     }
 
     /// Makes rounds in which some nodes answer. Returns all probed paths.

@@ -96,7 +96,7 @@ impl Drop for OpeningGuard {
 
 /// Ids are used as file names, so they must not contain a path.
 fn checked(id: &str) -> Result<&str> {
-    let plain = id.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'));
+    let plain = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
     if plain && !id.starts_with('.') && (1..=128).contains(&id.len()) {
         Ok(id)
     } else {

@@ -124,11 +124,11 @@ mod tests {
         type Change = fn(&mut Content);
         let table: [(&str, Change, &[&str]); 6] = [
             ("the same", |_| {}, &[]),
-            ("other expressions", |c| c.digests.get_mut("pre").unwrap()[1] = Some(1), REFILLED),
-            ("no digest", |c| c.digests.get_mut("pre").unwrap()[0] = None, REFILLED),
-            ("another priority", |c| c.chains[0].hook = Some((0, -99, None)), REPLACED),
-            ("another type", |c| c.chains[0].kind = Some("filter".into()), REPLACED),
-            ("other keys", |c| c.sets[0].key_type += 1, REPLACED),
+            ("other expressions", |content| content.digests.get_mut("pre").unwrap()[1] = Some(1), REFILLED),
+            ("no digest", |content| content.digests.get_mut("pre").unwrap()[0] = None, REFILLED),
+            ("another priority", |content| content.chains[0].hook = Some((0, -99, None)), REPLACED),
+            ("another type", |content| content.chains[0].kind = Some("filter".into()), REPLACED),
+            ("other keys", |content| content.sets[0].key_type += 1, REPLACED),
         ];
         for (what, change, expected) in table {
             let mut content = found();

@@ -111,11 +111,17 @@ mod tests {
 
     #[test]
     fn peers_of_encrypted_networks_are_listed_once() {
-        let node = |n: u8, key: Option<[u8; 32]>| {
-            let underlay = Ipv4Addr::new(192, 0, 2, n).into();
+        let node = |number: u8, key: Option<[u8; 32]>| {
+            let underlay = Ipv4Addr::new(192, 0, 2, number).into();
             (
-                format!("n{n}"),
-                Node { underlay, balancer: Ipv4Addr::new(10, 0, 1, n), tunnel_key: key, path_mtu: None, lost: false },
+                format!("n{number}"),
+                Node {
+                    underlay,
+                    balancer: Ipv4Addr::new(10, 0, 1, number),
+                    tunnel_key: key,
+                    path_mtu: None,
+                    lost: false,
+                },
             )
         };
         let network = |id: &str, encrypted, peers| {

@@ -60,7 +60,9 @@ impl Watches {
     /// The namespaces in which something was removed or changed since the last call.
     pub(crate) fn collect(&mut self) -> BTreeSet<NamespaceId> {
         let notified = self.watcher.as_mut().map(Watcher::collect).unwrap_or_default();
-        let of = |token: &Token| self.tokens.iter().find(|(_, t)| t.as_ref() == Some(token)).map(|(p, _)| p.clone());
+        let of = |token: &Token| {
+            self.tokens.iter().find(|(_, watched)| watched.as_ref() == Some(token)).map(|(path, _)| path.clone())
+        };
         notified.iter().filter_map(of).collect()
     }
 }

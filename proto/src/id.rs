@@ -269,7 +269,7 @@ pub fn batch<T>(existing: usize) -> impl FnMut() -> OwnedId<T> {
 /// assert!(!id::is_id("web"));
 /// ```
 pub fn is_id(text: &str) -> bool {
-    text.len() == LENGTH && text.bytes().all(|b| b.is_ascii_digit() || b.is_ascii_lowercase())
+    text.len() == LENGTH && text.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase())
 }
 
 /// Id of a task's container: 64 hexadecimal digits, the same on every attempt. Managers compute it too, so a node can't

@@ -44,11 +44,17 @@ pub fn value(
             return Ok(found.clone().find(|(name, _)| *name == argument).map_or("", |(_, value)| value).to_owned());
         }
         "secret" => {
-            let found = spec.secrets.iter().find(|s| named(s.file.as_ref().map(|f| f.name.as_str()), &s.secret_name));
+            let found = spec
+                .secrets
+                .iter()
+                .find(|secret| named(secret.file.as_ref().map(|file| file.name.as_str()), &secret.secret_name));
             secret(found.ok_or_else(missing)?.secret_id())
         }
         _ => {
-            let found = spec.configs.iter().find(|c| named(c.file.as_ref().map(|f| f.name.as_str()), &c.config_name));
+            let found = spec
+                .configs
+                .iter()
+                .find(|config| named(config.file.as_ref().map(|file| file.name.as_str()), &config.config_name));
             config(found.ok_or_else(missing)?.config_id())
         }
     };

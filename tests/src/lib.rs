@@ -190,8 +190,11 @@ impl Cluster {
     pub fn wait_for_tasks(&self, asked: &str, service: &str, tasks: usize) -> Result<BTreeMap<String, String>> {
         let shown = eventually(&format!("{tasks} running tasks of {service}"), || {
             let all = self.tasks(asked, service)?;
-            let running: BTreeMap<String, String> =
-                all.iter().filter(|t| t.state.starts_with("Running")).map(|t| (t.id.clone(), t.node.clone())).collect();
+            let running: BTreeMap<String, String> = all
+                .iter()
+                .filter(|task| task.state.starts_with("Running"))
+                .map(|task| (task.id.clone(), task.node.clone()))
+                .collect();
             if running.len() == tasks && all.len() == tasks {
                 return Ok(running);
             }
@@ -239,8 +242,8 @@ impl Cluster {
     /// The name of the leader, according to the node `asked`.
     pub fn leader(&self, asked: &str) -> Result<String> {
         let list = self.skep(asked, &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"])?;
-        let leader = list.lines().find_map(|l| l.strip_suffix(" Leader"));
-        leader.map(|l| l.trim().to_owned()).with_context(|| format!("no leader in {list:?}"))
+        let leader = list.lines().find_map(|line| line.strip_suffix(" Leader"));
+        leader.map(|leader| leader.trim().to_owned()).with_context(|| format!("no leader in {list:?}"))
     }
 
     /// Fails unless the swarm has exactly this many nodes.
@@ -419,7 +422,7 @@ impl Load {
     /// Stops the requests. Returns how many were sent, and the errors.
     pub fn stop(self) -> (usize, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
-        let failed = self.workers.into_iter().flat_map(|w| w.join().unwrap_or_default()).collect();
+        let failed = self.workers.into_iter().flat_map(|worker| worker.join().unwrap_or_default()).collect();
         (self.sent.load(Ordering::Relaxed), failed)
     }
 }
@@ -487,7 +490,8 @@ pub fn request(
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     let (head, body) = answer.split_once("\r\n\r\n").context("no answer")?;
-    let status = head.split_whitespace().nth(1).and_then(|s| s.parse().ok()).with_context(|| format!("{head:?}"))?;
+    let status =
+        head.split_whitespace().nth(1).and_then(|status| status.parse().ok()).with_context(|| format!("{head:?}"))?;
     if body.is_empty() {
         return Ok((status, serde_json::Value::Null));
     }

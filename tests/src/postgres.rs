@@ -99,7 +99,9 @@ impl<'a> Database<'a> {
     /// The number of each acknowledged row, with its time in Unix seconds.
     pub fn acknowledged(&self) -> Result<Vec<(u64, f64)>> {
         let log = self.0.skep_ok("n1", &["logs", "writer"])?;
-        let row = |line: &str| line.split_once(' ').and_then(|(n, time)| Some((n.parse().ok()?, time.parse().ok()?)));
+        let row = |line: &str| {
+            line.split_once(' ').and_then(|(number, time)| Some((number.parse().ok()?, time.parse().ok()?)))
+        };
         Ok(log.lines().filter_map(row).collect())
     }
 
@@ -126,6 +128,6 @@ impl<'a> Database<'a> {
         let query = ["exec", "writer", "psql", "-qtAc", "select n from written"];
         let stored = eventually("the rows", || self.0.skep_ok("n1", &query))?;
         let stored: BTreeSet<u64> = stored.lines().filter_map(|line| line.parse().ok()).collect();
-        Ok(acknowledged.into_iter().filter(|(n, _)| !stored.contains(n)).collect())
+        Ok(acknowledged.into_iter().filter(|(number, _)| !stored.contains(number)).collect())
     }
 }

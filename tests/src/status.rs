@@ -28,7 +28,8 @@ pub struct Finding {
 impl Finding {
     /// Whether it names this object. A fault between two nodes belongs to one of them, and its message names the other.
     pub fn is_about(&self, name: &str) -> bool {
-        self.object == name || self.message.split(|c: char| !c.is_alphanumeric()).any(|word| word == name)
+        self.object == name
+            || self.message.split(|character: char| !character.is_alphanumeric()).any(|word| word == name)
     }
 }
 

@@ -111,7 +111,7 @@ pub(crate) async fn download(
         Item::Gap { gap } => format!("Lines are missing: {gap}\n"),
         Item::Note { note } => note + "\n",
     });
-    let name = selection.of.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let name = selection.of.replace(|character: char| !character.is_ascii_alphanumeric(), "-");
     let headers = [
         (header::CONTENT_TYPE, "text/plain; charset=utf-8".to_owned()),
         (header::CONTENT_DISPOSITION, format!("attachment; filename=\"{name}.log\"")),

@@ -359,7 +359,7 @@ impl Worker {
         let tasks = assignments.tasks().cloned();
         tasks
             .map(|task| {
-                let status = task.task.as_ref().and_then(|t| self.0.statuses.get(t.id()));
+                let status = task.task.as_ref().and_then(|task| self.0.statuses.get(task.id()));
                 (task, status)
             })
             .collect()

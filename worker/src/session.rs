@@ -135,7 +135,7 @@ async fn run_session(worker: &WorkerState, address: &str, pace: &mut Pace) -> Re
             SessionRequest { description: Some(description.clone()), generation, instance_id, follows_redirect };
         let probe_interval = pace.probe_interval();
         async move {
-            let channel = connector.channel(&address).map_err(|e| Status::unavailable(e.to_string()))?;
+            let channel = connector.channel(&address).map_err(|error| Status::unavailable(error.to_string()))?;
             let answer = registration::request(channel, request);
             wait_for_answer(&connector.route(&address), SESSION_TIMEOUT, probe_interval, answer).await
         }
@@ -359,7 +359,7 @@ mod tests {
                 nodes[first_manager(NodeId::new(&format!("node-{n}"))) % managers] += 1;
             }
             let fair = 1000 / managers;
-            assert!(nodes.iter().all(|n| (fair * 3 / 4..=fair * 5 / 4).contains(n)), "{nodes:?}");
+            assert!(nodes.iter().all(|node| (fair * 3 / 4..=fair * 5 / 4).contains(node)), "{nodes:?}");
         }
     }
 

@@ -5,7 +5,7 @@ pub(crate) fn code(source: &str) -> String {
     let mut out = String::with_capacity(source.len());
     let mut rest = source;
     while let Some(first) = rest.chars().next() {
-        let before_is_word = out.ends_with(|c: char| c.is_alphanumeric() || c == '_');
+        let before_is_word = out.ends_with(|character: char| character.is_alphanumeric() || character == '_');
         let taken = comment(rest).or_else(|| if before_is_word { plain_string(rest) } else { string(rest) });
         match taken.or_else(|| character(rest)) {
             Some(length) => {
@@ -23,7 +23,7 @@ pub(crate) fn code(source: &str) -> String {
 
 /// The numbers of lines that contain `word` as a whole word or path, starting with 1.
 pub(crate) fn lines_with<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
-    let is_word = |c: char| c.is_alphanumeric() || c == '_';
+    let is_word = |character: char| character.is_alphanumeric() || character == '_';
     code.lines().enumerate().filter_map(move |(number, line)| {
         let found = line
             .match_indices(word)
@@ -33,7 +33,7 @@ pub(crate) fn lines_with<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item
 }
 
 fn blank(out: &mut String, taken: &str) {
-    out.extend(taken.chars().map(|c| if c == '\n' { '\n' } else { ' ' }));
+    out.extend(taken.chars().map(|character| if character == '\n' { '\n' } else { ' ' }));
 }
 
 fn comment(rest: &str) -> Option<usize> {
@@ -63,7 +63,7 @@ fn comment(rest: &str) -> Option<usize> {
 fn string(rest: &str) -> Option<usize> {
     let prefix = ["br", "cr", "r", "b", "c", ""]
         .into_iter()
-        .find(|p| rest.strip_prefix(p).is_some_and(|after| after.starts_with(['"', '#'])))?;
+        .find(|prefix| rest.strip_prefix(prefix).is_some_and(|after| after.starts_with(['"', '#'])))?;
     let after = &rest[prefix.len()..];
     if !prefix.ends_with('r') {
         return plain_string(after).map(|length| prefix.len() + length);

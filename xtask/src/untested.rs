@@ -36,7 +36,8 @@ struct Difference {
 }
 
 fn compare(known: &str, found: &str) -> Difference {
-    let known: Vec<&str> = known.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#')).collect();
+    let known: Vec<&str> =
+        known.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     let found: Vec<String> = found.lines().map(|line| plain(line.trim())).filter(|line| !line.is_empty()).collect();
     let fits = |known: &str, line: &str| match known.strip_suffix('*') {
         Some(beginning) => line.starts_with(beginning),

@@ -77,8 +77,8 @@ impl World {
 
     /// The crate of a file: the one with the longest matching directory.
     pub(crate) fn crate_of(&self, path: &str) -> Option<&Crate> {
-        let inside = |c: &&Crate| path.strip_prefix(c.dir.as_str()).is_some_and(|rest| rest.starts_with('/'));
-        self.crates.iter().filter(inside).max_by_key(|c| c.dir.len())
+        let inside = |krate: &&Crate| path.strip_prefix(krate.dir.as_str()).is_some_and(|rest| rest.starts_with('/'));
+        self.crates.iter().filter(inside).max_by_key(|krate| krate.dir.len())
     }
 
     /// Rust files of the workspace's crates.
@@ -98,20 +98,26 @@ fn one_crate(metadata: &Metadata, package: &CargoPackage) -> Crate {
         path.strip_prefix(&metadata.workspace_root).map(ToString::to_string).unwrap_or_default()
     };
     let of_kind = |kind| {
-        let chosen = package.dependencies.iter().filter(move |d| d.kind == kind);
-        chosen.map(|d| d.name.clone()).collect()
+        let chosen = package.dependencies.iter().filter(move |dependency| dependency.kind == kind);
+        chosen.map(|dependency| dependency.name.clone()).collect()
     };
-    let for_linux = package.dependencies.iter().filter(|d| {
-        d.kind == DependencyKind::Normal && d.target.as_ref().is_some_and(|target| target.to_string() == LINUX)
+    let for_linux = package.dependencies.iter().filter(|dependency| {
+        dependency.kind == DependencyKind::Normal
+            && dependency.target.as_ref().is_some_and(|target| target.to_string() == LINUX)
     });
-    let is_root = |kinds: &[TargetKind]| kinds.iter().any(|k| matches!(k, TargetKind::Lib | TargetKind::Bin));
+    let is_root = |kinds: &[TargetKind]| kinds.iter().any(|kind| matches!(kind, TargetKind::Lib | TargetKind::Bin));
     Crate {
         name: package.name.to_string(),
         dir: package.manifest_path.parent().map(relative).unwrap_or_default(),
         dependencies: of_kind(DependencyKind::Normal),
-        linux_dependencies: for_linux.map(|d| d.name.clone()).collect(),
+        linux_dependencies: for_linux.map(|dependency| dependency.name.clone()).collect(),
         dev_dependencies: of_kind(DependencyKind::Development),
-        roots: package.targets.iter().filter(|t| is_root(&t.kind)).map(|t| relative(&t.src_path)).collect(),
+        roots: package
+            .targets
+            .iter()
+            .filter(|target| is_root(&target.kind))
+            .map(|target| relative(&target.src_path))
+            .collect(),
     }
 }
 

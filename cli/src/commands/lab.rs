@@ -336,7 +336,7 @@ fn exec(name: &str, node: &str, command: &[String]) -> Result<ExitCode> {
     let program =
         if program == "skep" { std::env::current_exe()?.to_string_lossy().into_owned() } else { program.clone() };
     let status = Lab::open(name)?.exec(node, &program)?.args(args).status()?;
-    Ok(ExitCode::from(status.code().and_then(|c| u8::try_from(c).ok()).unwrap_or(1)))
+    Ok(ExitCode::from(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
 }
 
 fn show(lab: &Lab) -> Result<()> {
@@ -378,7 +378,7 @@ mod tests {
 
     #[test]
     fn partitions_are_reported() {
-        let side = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect::<BTreeSet<_>>();
+        let side = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
         let parted = describe_partition("x", &[side(&["n1"]), side(&["n2", "n3", "outside"])]);
         assert_eq!(parted, "cut off from each other: n1  |  n2, n3, outside\nundo with: skep lab heal --name x");
         assert_eq!(describe_partition("x", &[side(&["n1", "n2"])]), "connected: n1, n2");

@@ -494,9 +494,9 @@ mod tests {
         ] {
             let expected: Vec<Value> = expected
                 .into_iter()
-                .map(|(p, t, protocol, mode)| {
+                .map(|(published, target, protocol, mode)| {
                     json!({
-                        "Protocol": protocol, "TargetPort": t, "PublishedPort": p, "PublishMode": mode,
+                        "Protocol": protocol, "TargetPort": target, "PublishedPort": published, "PublishMode": mode,
                     })
                 })
                 .collect();

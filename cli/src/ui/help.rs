@@ -171,7 +171,7 @@ mod tests {
     fn each_command_is_in_one_group() {
         let skep = definition(&BinaryVersion::default());
         let mut visible: Vec<&str> =
-            skep.get_subcommands().filter(|c| !c.is_hide_set()).map(Command::get_name).collect();
+            skep.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).map(Command::get_name).collect();
         let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
         grouped.retain(|name| !needs_linux(name));
         visible.sort_unstable();

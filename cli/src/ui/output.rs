@@ -170,7 +170,7 @@ mod tests {
         for (template, fits) in
             [("{{.ID}}", true), ("{{.spec.Name}}", true), ("{{.UpdateStatus}}", true), ("{{.Bogus}}", false)]
         {
-            let parsed = Template::parse(template).map(|t| check_fields(&t, &value).is_ok());
+            let parsed = Template::parse(template).map(|template| check_fields(&template, &value).is_ok());
             assert_eq!(parsed.ok(), Some(fits), "{template}");
         }
     }

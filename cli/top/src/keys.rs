@@ -27,7 +27,8 @@ pub(crate) fn parse(input: &str) -> Vec<KeyPress> {
     while let Some(first) = chars.next() {
         keys.extend(match first {
             '\x1b' if chars.next_if(|next| matches!(next, '[' | 'O')).is_some() => {
-                let parameters: String = std::iter::from_fn(|| chars.next_if(|c| (' '..='?').contains(c))).collect();
+                let parameters: String =
+                    std::iter::from_fn(|| chars.next_if(|character| (' '..='?').contains(character))).collect();
                 chars.next().and_then(|last| of_sequence(&parameters, last))
             }
             '\x1b' => Some(KeyPress::Escape),

@@ -115,7 +115,11 @@ mod tests {
     #[test]
     fn a_log_is_sorted_and_bounded_and_stays_where_it_was_scrolled_to() {
         let add = |pane: &mut LogPane, numbers: &[usize]| {
-            let line = |n: &usize| LogEntry { time: format!("{n:09}"), task: String::new(), text: n.to_string() };
+            let line = |number: &usize| LogEntry {
+                time: format!("{number:09}"),
+                task: String::new(),
+                text: number.to_string(),
+            };
             pane.apply(LogEvent::Lines(numbers.iter().map(line).collect()));
         };
         let screen =

@@ -134,7 +134,7 @@ pub(crate) fn sort(rows: &mut [ListRow], key: SortKey) {
     };
     // `web.2` comes before `web.10`.
     rows.sort_by_cached_key(|row| {
-        let stem = row.name.trim_end_matches(|c: char| c.is_ascii_digit());
+        let stem = row.name.trim_end_matches(|character: char| character.is_ascii_digit());
         (stem.to_owned(), row.name[stem.len()..].parse::<u64>().ok(), row.id.clone())
     });
     // What has failed has no metrics, and would be below the screen.

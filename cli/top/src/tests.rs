@@ -75,9 +75,9 @@ fn containers(has_nodes: bool) -> Vec<ContainerUsage> {
 /// A node without a history. Its containers are known.
 fn app(role: NodeRole, now: Instant) -> App {
     let mut app = App::new(role, None, SortKey::Cpu);
-    let reading = |n: u32| {
-        let cpu_ns = u64::from(n * n) * 150_000_000;
-        Reading { at: 30 * n, cpu_ns, memory: 1 << 20, received: cpu_ns / 9000, sent: 0 }
+    let reading = |number: u32| {
+        let cpu_ns = u64::from(number * number) * 150_000_000;
+        Reading { at: 30 * number, cpu_ns, memory: 1 << 20, received: cpu_ns / 9000, sent: 0 }
     };
     let trends = Trends::of_readings(&(0..12).map(reading).collect::<Vec<_>>());
     let containers = containers(role == NodeRole::Manager);

@@ -50,11 +50,11 @@ impl Pattern {
                 '?' => PatternToken::Any,
                 '\\' => PatternToken::One(chars.next()?),
                 '[' => {
-                    let negated = chars.next_if(|c| *c == '^' || *c == '!').is_some();
+                    let negated = chars.next_if(|character| *character == '^' || *character == '!').is_some();
                     let mut ranges = Vec::new();
                     loop {
                         let mut one = || match chars.next()? {
-                            '\\' => chars.next().map(|c| (c, true)),
+                            '\\' => chars.next().map(|character| (character, true)),
                             c => Some((c, false)),
                         };
                         let (low, escaped) = one()?;

@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn invalid_names_are_refused() {
-        let many = (0..65).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
+        let many = (0..65).map(|number| number.to_string()).collect::<Vec<_>>().join(",");
         for wrong in ["", "web,", "a b", "a/b", &"x".repeat(64), &many] {
             assert!(Names::parse(wrong).is_err(), "{wrong}");
         }

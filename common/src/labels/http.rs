@@ -338,7 +338,7 @@ lists!(HostName, HttpAddress, FieldName);
 
 /// Whether a text has letters, digits and the characters of `more` only, and at least one.
 fn is_word(text: &str, more: &str) -> bool {
-    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
+    !text.is_empty() && text.chars().all(|character| character.is_ascii_alphanumeric() || more.contains(character))
 }
 
 /// Whether a text is a path with an optional query that can be a part of a request line.

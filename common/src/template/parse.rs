@@ -322,7 +322,9 @@ fn ends_word(character: char) -> bool {
 }
 
 fn is_variable(word: &str) -> bool {
-    word.strip_prefix('$').is_some_and(|name| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || c == '_'))
+    word.strip_prefix('$').is_some_and(|name| {
+        !name.is_empty() && name.chars().all(|character| character.is_alphanumeric() || character == '_')
+    })
 }
 
 fn path(text: &str) -> Vec<String> {

@@ -134,7 +134,7 @@ fn has_foreign_braces(text: &str) -> bool {
 }
 
 fn names_placeholder(action: &str) -> bool {
-    let mut words = action.split(|c: char| !c.is_alphanumeric() && !"._".contains(c));
+    let mut words = action.split(|character: char| !character.is_alphanumeric() && !"._".contains(character));
     words.any(|word| [".Service.", ".Node.", ".Task."].iter().any(|root| word.starts_with(root)))
 }
 
@@ -167,7 +167,7 @@ fn is_plain(text: &str) -> bool {
 /// The text after the closing braces of a plain action.
 fn after_plain_action(action: &str) -> Option<&str> {
     let rest = if action.starts_with('.') {
-        action.trim_start_matches(|c: char| c.is_alphanumeric() || "._".contains(c))
+        action.trim_start_matches(|character: char| character.is_alphanumeric() || "._".contains(character))
     } else {
         let calls = ["index .Service.Labels ", "secret ", "config ", "env "];
         let argument = calls.iter().find_map(|call| action.strip_prefix(call)).unwrap_or(action).trim_start();
@@ -196,7 +196,7 @@ fn data(template: &Template, text: &str, value: &dyn Fn(&Field) -> String) -> Re
 
 fn field(reference: &Reference) -> Option<Field> {
     let path: Vec<&str> = reference.path.iter().map(String::as_str).collect();
-    let is_name = |name: &str| name.chars().all(|c| c.is_alphanumeric() || c == '_');
+    let is_name = |name: &str| name.chars().all(|character| character.is_alphanumeric() || character == '_');
     Some(match (&path[..], &reference.key) {
         (["Service", "ID"], None) => Field::ServiceId,
         (["Service", "Name"], None) => Field::ServiceName,

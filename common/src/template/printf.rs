@@ -87,7 +87,7 @@ impl<'a> Modifiers<'a> {
 
 /// Parses leading digits; none are 0. The limit is that of a precision in `format!`.
 fn number(text: &str) -> Result<(usize, &str), Error> {
-    let rest = text.trim_start_matches(|c: char| c.is_ascii_digit());
+    let rest = text.trim_start_matches(|character: char| character.is_ascii_digit());
     match &text[..text.len() - rest.len()] {
         "" => Ok((0, rest)),
         digits => digits.parse::<u16>().map(|number| (number.into(), rest)).map_err(|_| Error::TooLarge),

@@ -60,7 +60,9 @@ impl<'a> Renderer<'a> {
             (Keyword::With, value) if is_true(&value) => return self.nodes(&block.body, &value, declared),
             (Keyword::If | Keyword::With, _) | (Keyword::Range, Value::Null) => Vec::new(),
             (Keyword::Range, Value::Array(items)) => (0_usize..).map(Value::from).zip(items).collect(),
-            (Keyword::Range, Value::Object(members)) => members.into_iter().map(|(k, v)| (k.into(), v)).collect(),
+            (Keyword::Range, Value::Object(members)) => {
+                members.into_iter().map(|(key, value)| (key.into(), value)).collect()
+            }
             (Keyword::Range, other) => return Err(Error::NoCollection(text(&other).into_owned())),
         };
         if items.is_empty() {

@@ -99,7 +99,7 @@ fn is_builtin(network: &Value) -> bool {
 fn matches_filters(network: &Value, filters: &Filters) -> bool {
     let name = text(network, "Name");
     let labels = network["Labels"].as_object().cloned().unwrap_or_default();
-    let labels = labels.into_iter().map(|(k, v)| (k, v.as_str().unwrap_or_default().to_owned())).collect();
+    let labels = labels.into_iter().map(|(key, value)| (key, value.as_str().unwrap_or_default().to_owned())).collect();
     filters.prefix("id", text(network, "Id"))
         && filters.pattern("name", name)
         && filters.exact("driver", text(network, "Driver"))
@@ -168,7 +168,7 @@ async fn visible(swarm: &Swarm, containers: &Containers) -> Vec<Container> {
 fn on_network(containers: &[Container], network_id: &str) -> Value {
     let mut found = Map::new();
     for container in containers.iter().filter(|container| container.status.state.runs()) {
-        for network in container.networks.iter().filter(|n| n.id == network_id) {
+        for network in container.networks.iter().filter(|network| network.id == network_id) {
             let v4 = if network.address.is_empty() {
                 String::new()
             } else {
@@ -187,13 +187,16 @@ fn on_network(containers: &[Container], network_id: &str) -> Value {
 /// The nodes that are connected to a network.
 async fn peers(swarm: &Swarm, network_id: &NetworkId) -> Result<Value, ApiError> {
     let nodes = swarm.list_nodes().await?;
-    let peers = nodes.iter().filter(|node| node.attachments.iter().any(|a| a.network_id() == network_id)).map(|node| {
-        let description = node.description.clone().unwrap_or_default();
-        let status = node.status.clone().unwrap_or_default();
-        let address =
-            if description.data_path_address.is_empty() { status.address } else { description.data_path_address };
-        json!({ "Name": node.id, "IP": address })
-    });
+    let peers = nodes
+        .iter()
+        .filter(|node| node.attachments.iter().any(|attachment| attachment.network_id() == network_id))
+        .map(|node| {
+            let description = node.description.clone().unwrap_or_default();
+            let status = node.status.clone().unwrap_or_default();
+            let address =
+                if description.data_path_address.is_empty() { status.address } else { description.data_path_address };
+            json!({ "Name": node.id, "IP": address })
+        });
     Ok(peers.collect())
 }
 
@@ -202,28 +205,32 @@ async fn services(swarm: &Swarm, network_id: &NetworkId) -> Result<Value, ApiErr
     let views = swarm.list_services().await?;
     let tasks = swarm.list_tasks(v1::ListTasksRequest::default()).await?;
     let mut found = Map::new();
-    for service in views.into_iter().filter_map(|v| v.service) {
+    for service in views.into_iter().filter_map(|view| view.service) {
         let endpoint = service.endpoint.clone().unwrap_or_default();
         let members: Vec<Value> = tasks
             .iter()
             .filter_map(|view| view.task.as_ref())
             .filter(|task| task.service_id == service.id && task.is_ready())
-            .flat_map(|task| task.networks.iter().filter(|n| n.network_id() == network_id).map(move |n| (task, n)))
+            .flat_map(|task| {
+                let attached = task.networks.iter().filter(|network| network.network_id() == network_id);
+                attached.map(move |network| (task, network))
+            })
             .map(|(task, network)| {
                 json!({ "Name": task.name, "EndpointID": task.id, "EndpointIP": network.address, "Info": {} })
             })
             .collect();
-        let address = endpoint.virtual_ips.iter().find(|v| v.network_id() == network_id);
+        let address = endpoint.virtual_ips.iter().find(|virtual_ip| virtual_ip.network_id() == network_id);
         if members.is_empty() && address.is_none() {
             continue;
         }
-        let name = service.spec.and_then(|s| s.annotations).map(|a| a.name).unwrap_or_default();
+        let name =
+            service.spec.and_then(|spec| spec.annotations).map(|annotations| annotations.name).unwrap_or_default();
         let ports: Vec<String> = endpoint
             .ports
             .iter()
             .map(|port| format!("Target: {}, Publish: {}", port.target_port, port.published_port))
             .collect();
-        let vip = address.map(|v| v.address.clone()).unwrap_or_default();
+        let vip = address.map(|virtual_ip| virtual_ip.address.clone()).unwrap_or_default();
         found.insert(name, json!({ "VIP": vip, "Ports": ports, "LocalLBIndex": 0, "Tasks": members }));
     }
     let containers = attachments(swarm, network_id).await?;
@@ -265,7 +272,7 @@ async fn attachments(swarm: &Swarm, network_id: &NetworkId) -> Result<Vec<Value>
 fn bridge(engine: &Engine, reference: &str) -> Option<Arc<v1::LocalNetwork>> {
     let networks = engine.networks().list();
     let exact = networks.iter().find(|network| network.id == reference || network.name == reference);
-    let mut begins = networks.iter().filter(|n| !reference.is_empty() && n.id.starts_with(reference));
+    let mut begins = networks.iter().filter(|network| !reference.is_empty() && network.id.starts_with(reference));
     let only = || begins.next().filter(|_| begins.next().is_none());
     exact.or_else(only).cloned()
 }
@@ -300,9 +307,12 @@ pub(crate) async fn create(
     let mut spec = request_in(body)?;
     swarm.adopt(&mut spec.annotations);
     swarm.caller.permit().map_or(Ok(()), |permit| permit.check_network(&spec))?;
-    let name = spec.annotations.as_ref().map(|a| a.name.clone()).unwrap_or_default();
+    let name = spec.annotations.as_ref().map(|annotations| annotations.name.clone()).unwrap_or_default();
     let (predefined, bridges) = (local(&swarm).await, engine.networks().list());
-    check_name(&name, predefined.iter().map(|n| n.name.as_str()).chain(bridges.iter().map(|n| n.name.as_str())))?;
+    check_name(
+        &name,
+        predefined.iter().map(|network| network.name.as_str()).chain(bridges.iter().map(|bridge| bridge.name.as_str())),
+    )?;
     warnings.extend(Some(skep_admission::validate::network_warnings(&spec)).filter(|text| !text.is_empty()));
     let request = v1::CreateNetworkRequest { spec: Some(spec), id: skep_proto::id::new() };
     let control = swarm.control().await?;
@@ -324,7 +334,9 @@ fn check_name<'a>(name: &str, mut others: impl Iterator<Item = &'a str>) -> Resu
 /// Fails if a network of this node and one of the swarm have this name. They were created on different nodes.
 async fn check_ambiguous(swarm: &Swarm, engine: &Engine, reference: &str) -> Result<(), ApiError> {
     let listed = of_swarm(swarm).await?;
-    if engine.networks().list().iter().any(|n| n.name == reference) && listed.iter().any(|n| n.name() == reference) {
+    if engine.networks().list().iter().any(|network| network.name == reference)
+        && listed.iter().any(|network| network.name() == reference)
+    {
         let text = format!("network {reference} is ambiguous (2 matches found on name)");
         return Err(ApiError::bad_request(Hinted::new(text, "give the id of one: docker network ls")));
     }
@@ -362,13 +374,24 @@ async fn in_use(swarm: &Swarm) -> Result<BTreeSet<String>, ApiError> {
         return Ok(BTreeSet::new());
     }
     let views = swarm.list_services().await?;
-    let services = views.into_iter().filter_map(|v| v.service).flat_map(|service| {
+    let services = views.into_iter().filter_map(|view| view.service).flat_map(|service| {
         let specs = [service.spec, service.previous_spec];
-        specs.into_iter().flatten().filter_map(|s| s.task).flat_map(|t| t.networks).map(|n| n.target)
+        specs
+            .into_iter()
+            .flatten()
+            .filter_map(|spec| spec.task)
+            .flat_map(|task| task.networks)
+            .map(|attachment| attachment.target)
     });
     let mut used: BTreeSet<String> = services.collect();
     let tasks = swarm.list_tasks(v1::ListTasksRequest::default()).await?;
-    used.extend(tasks.into_iter().filter_map(|v| v.task).flat_map(|t| t.networks).map(|n| n.network_id));
+    used.extend(
+        tasks
+            .into_iter()
+            .filter_map(|view| view.task)
+            .flat_map(|task| task.networks)
+            .map(|attachment| attachment.network_id),
+    );
     Ok(used)
 }
 
@@ -452,7 +475,8 @@ mod tests {
         let all = [container("up", ContainerState::Running), container("over", ContainerState::Exited)];
         for (network, expected) in [("n", vec!["up"]), ("other", vec![])] {
             let found = on_network(&all, network);
-            let names: Vec<_> = found.as_object().into_iter().flatten().map(|(_, c)| c["Name"].clone()).collect();
+            let names: Vec<_> =
+                found.as_object().into_iter().flatten().map(|(_, container)| container["Name"].clone()).collect();
             assert_eq!(names, expected, "{network}");
         }
     }

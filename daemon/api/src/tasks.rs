@@ -55,8 +55,8 @@ impl TaskSelection {
         // has ended.
         let is_over =
             |existing: &BTreeMap<_, _>| task.observed().is_terminal() && !existing.contains_key(task.service_id());
-        self.services.as_ref().is_none_or(|s| s.contains(task.service_id()))
-            && self.nodes.as_ref().is_none_or(|n| task.node_id().is_some_and(|id| n.contains(id)))
+        self.services.as_ref().is_none_or(|service| service.contains(task.service_id()))
+            && self.nodes.as_ref().is_none_or(|node| task.node_id().is_some_and(|id| node.contains(id)))
             && matches_filters(task, view, &self.filters)
             && !self.existing.as_ref().is_some_and(is_over)
     }
@@ -180,7 +180,7 @@ async fn up_to_date(
     services: &BTreeMap<OwnedServiceId, v1::Service>,
     networks: &Networks,
 ) -> Result<Vec<v1::TaskView>, ApiError> {
-    let ingress = networks.values().find(|n| n.spec().ingress).map(|n| n.id());
+    let ingress = networks.values().find(|network| network.spec().ingress).map(|network| network.id());
     let is_current = |view: &v1::TaskView| {
         let Some(task) = &view.task else { return false };
         services
@@ -194,12 +194,12 @@ async fn up_to_date(
     for task in chosen.iter_mut().filter_map(|view| view.task.as_mut()).filter(|task| task.job) {
         task.slot = task.slot.saturating_sub(1);
     }
-    let global = |s: &&v1::Service| matches!(s.spec().mode, Some(Mode::Global(_)));
+    let global = |service: &&v1::Service| matches!(service.spec().mode, Some(Mode::Global(_)));
     let global: BTreeSet<_> = services.values().filter(global).map(v1::Service::id).collect();
-    let awaited = |view: &&v1::TaskView| view.task.as_ref().is_some_and(|t| global.contains(t.service_id()));
+    let awaited = |view: &&v1::TaskView| view.task.as_ref().is_some_and(|task| global.contains(task.service_id()));
     if views.iter().any(|view| awaited(&view)) {
         let nodes = swarm.list_nodes().await?;
-        let ready = |node: &v1::Node| node.status.as_ref().is_some_and(|s| s.state() == v1::NodeState::Ready);
+        let ready = |node: &v1::Node| node.status.as_ref().is_some_and(|status| status.state() == v1::NodeState::Ready);
         let ready = nodes.into_iter().filter(ready).map(|node| node.id.into()).collect();
         let to_come = successors(views.iter().filter(awaited), &chosen, &ready);
         chosen.extend(to_come);
@@ -307,7 +307,13 @@ async fn chosen_nodes(swarm: &Swarm, filters: &Filters) -> Result<Option<BTreeSe
 
 /// All services, except those that are being removed.
 async fn services_by_id(swarm: &Swarm) -> Result<BTreeMap<OwnedServiceId, v1::Service>, ApiError> {
-    Ok(swarm.list_services().await?.into_iter().filter_map(|v| v.service).map(|s| (s.id().to_owned(), s)).collect())
+    Ok(swarm
+        .list_services()
+        .await?
+        .into_iter()
+        .filter_map(|view| view.service)
+        .map(|service| (service.id().to_owned(), service))
+        .collect())
 }
 
 pub(crate) async fn inspect(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<Task>, ApiError> {
@@ -338,7 +344,8 @@ mod tests {
             view(3, Rejected, Shutdown, 2, "no such image"),
         ];
         inherit_errors(&mut views);
-        let errors: Vec<_> = views.iter().filter_map(|v| v.task.as_ref()).map(|t| t.status().error.as_str()).collect();
+        let errors: Vec<_> =
+            views.iter().filter_map(|view| view.task.as_ref()).map(|task| task.status().error.as_str()).collect();
         let expected =
             ["no such image", "no such image", "older", "", "no such image", "no suitable node", "no such image"];
         assert_eq!(errors, expected);

@@ -108,7 +108,7 @@ pub(super) fn merge(options: &Options, file: File) -> Result<Config, Error> {
     let sockets = if unix.is_empty() {
         vec![run_dir.join("skep.sock")]
     } else {
-        unix.iter().map(|h| socket(h)).collect::<Result<_, _>>()?
+        unix.iter().map(|host| socket(host)).collect::<Result<_, _>>()?
     };
     let data_dir = options.data_dir.clone().or(file.data_dir).unwrap_or_else(|| DATA_DIR.into());
     // A daemon with other directories is one of several on the machine.
@@ -265,7 +265,9 @@ fn check(config: Config) -> Result<Config, Error> {
             return bad(name, word, "use one list element per word, without spaces");
         }
     }
-    if let Some(label) = config.labels.iter().find(|l| l.split_once('=').is_none_or(|(name, _)| name.is_empty())) {
+    if let Some(label) =
+        config.labels.iter().find(|label| label.split_once('=').is_none_or(|(name, _)| name.is_empty()))
+    {
         return bad("labels", label, LABELS_SYNTAX);
     }
     Ok(config)

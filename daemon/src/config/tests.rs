@@ -31,7 +31,7 @@ fn the_example_file_contains_every_setting_with_its_default() -> Result<(), Box<
     let text = include_str!("../../../docs/skep.toml");
     assert_eq!(toml::from_str::<File>(text)?, File::default(), "the example sets nothing: all lines are comments");
     // A setting is a comment without a space after the `#`.
-    let is_setting = |line: &&str| line.starts_with(|c: char| c.is_ascii_lowercase());
+    let is_setting = |line: &&str| line.starts_with(|character: char| character.is_ascii_lowercase());
     let set: String = text
         .lines()
         .filter_map(|line| line.strip_prefix('#').filter(is_setting))
@@ -39,7 +39,7 @@ fn the_example_file_contains_every_setting_with_its_default() -> Result<(), Box<
         .collect();
     let shown: File = toml::from_str(&set)?;
     // The error for an unknown key lists all known keys.
-    let error = toml::from_str::<File>("no-such-key = 1").map(|_| ()).map_err(|e| e.message().to_owned());
+    let error = toml::from_str::<File>("no-such-key = 1").map(|_| ()).map_err(|error| error.message().to_owned());
     let Err(error) = error else { return Err("an unknown key is accepted".into()) };
     let known: Vec<&str> = error.split('`').skip(3).step_by(2).collect();
     assert!(known.len() > 10, "{error}");
@@ -69,7 +69,9 @@ fn settings_that_need_a_restart_are_listed() -> Result<(), Box<dyn std::error::E
     let now = merge(&Options::default(), File::default())?;
     let set = include_str!("../../../docs/skep.toml")
         .lines()
-        .filter_map(|line| line.strip_prefix('#').filter(|l| l.starts_with(|c: char| c.is_ascii_lowercase())))
+        .filter_map(|line| {
+            line.strip_prefix('#').filter(|line| line.starts_with(|character: char| character.is_ascii_lowercase()))
+        })
         .filter_map(|line| line.split_once(" = ").map(|(key, _)| key));
     for key in set {
         let value = match key {
@@ -111,16 +113,16 @@ fn settings_that_need_a_restart_are_listed() -> Result<(), Box<dyn std::error::E
 fn errors_name_the_invalid_setting() -> Result<(), toml::de::Error> {
     assert!(toml::from_str::<File>("data-dri = '/a'").is_err(), "unknown keys are errors");
     for text in ["labels = { zone = 'a' }", "labels = 'zone=a'", "[labels]\nzone = 'a'", "labels = [1]"] {
-        let error = toml::from_str::<File>(text).map(|_| ()).map_err(|e| e.to_string());
-        assert!(error.as_ref().is_err_and(|e| e.contains("labels = [\"zone=a\"")), "{text}: {error:?}");
+        let error = toml::from_str::<File>(text).map(|_| ()).map_err(|error| error.to_string());
+        assert!(error.as_ref().is_err_and(|error| error.contains("labels = [\"zone=a\"")), "{text}: {error:?}");
     }
     let file = toml::from_str("labels = ['zone']")?;
-    let error = merge(&Options::default(), file).map(|_| ()).map_err(|e| e.to_string());
-    assert!(error.as_ref().is_err_and(|e| e.contains("labels = [\"zone=a\"")), "{error:?}");
+    let error = merge(&Options::default(), file).map(|_| ()).map_err(|error| error.to_string());
+    assert!(error.as_ref().is_err_and(|error| error.contains("labels = [\"zone=a\"")), "{error:?}");
     for subnet in ["hello", "172.99.0.0/99", ""] {
         let file = toml::from_str(&format!("gateway-subnet = '{subnet}'"))?;
-        let error = merge(&Options::default(), file).map(|_| ()).map_err(|e| e.to_string());
-        assert!(error.as_ref().is_err_and(|e| e.contains("gateway-subnet")), "{subnet}: {error:?}");
+        let error = merge(&Options::default(), file).map(|_| ()).map_err(|error| error.to_string());
+        assert!(error.as_ref().is_err_and(|error| error.contains("gateway-subnet")), "{subnet}: {error:?}");
     }
     for (text, name) in [
         ("bip = 'here'", "bip"),

@@ -24,7 +24,7 @@ pub(crate) struct HostInfo {
 
 pub(crate) fn read(allocatable_memory: u64) -> HostInfo {
     let uname = rustix::system::uname();
-    let text = |c: &std::ffi::CStr| c.to_string_lossy().into_owned();
+    let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     HostInfo {
         hostname: text(uname.nodename()),
@@ -44,7 +44,7 @@ pub(crate) fn read(allocatable_memory: u64) -> HostInfo {
 impl HostInfo {
     /// The description of this node for the managers.
     pub(crate) fn description(&self, config: &Config, data_path: std::net::IpAddr) -> NodeDescription {
-        let label = |l: &String| l.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let label = |label: &String| label.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
         NodeDescription {
             hostname: self.hostname.clone(),
             platform: Some(Platform { architecture: self.architecture.clone(), os: "linux".to_owned() }),
@@ -70,8 +70,8 @@ fn network_address(subnet: &str) -> String {
 }
 
 fn pretty_name(os_release: &str) -> String {
-    let name = os_release.lines().find_map(|l| l.strip_prefix("PRETTY_NAME="));
-    name.map_or_else(|| "Linux".to_owned(), |n| n.trim_matches('"').to_owned())
+    let name = os_release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    name.map_or_else(|| "Linux".to_owned(), |name| name.trim_matches('"').to_owned())
 }
 
 #[cfg(test)]

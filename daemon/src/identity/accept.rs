@@ -200,7 +200,8 @@ async fn close_politely(mut tcp: TcpStream) {
     let _ = tcp.shutdown().await;
     let mut rest = [0; 4096];
     let _ =
-        timeout(Duration::from_millis(500), async { while tcp.read(&mut rest).await.is_ok_and(|n| n > 0) {} }).await;
+        timeout(Duration::from_millis(500), async { while tcp.read(&mut rest).await.is_ok_and(|count| count > 0) {} })
+            .await;
 }
 
 #[cfg(test)]

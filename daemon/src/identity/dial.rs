@@ -278,13 +278,13 @@ async fn connect_from(
 /// A gRPC channel over an established connection. It does not reconnect.
 pub(super) async fn channel_over(stream: TlsStream<TcpStream>, address: &str) -> Result<Channel, ConnectError> {
     let not_a_manager = |reason: String| ConnectError::NotAManager { address: address.to_owned(), reason };
-    let endpoint = endpoint(address).map_err(|e| not_a_manager(e.to_string()))?;
+    let endpoint = endpoint(address).map_err(|error| not_a_manager(error.to_string()))?;
     let mut once = Some(TokioIo::new(stream));
     let connector = tower::service_fn(move |_: Uri| {
         let stream = once.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected));
         async move { stream }
     });
-    endpoint.connect_with_connector(connector).await.map_err(|e| not_a_manager(error_chain(&e)))
+    endpoint.connect_with_connector(connector).await.map_err(|error| not_a_manager(error_chain(&error)))
 }
 
 /// The cause of a failed call if it was a connection error or a refused certificate; else `None`.
@@ -376,8 +376,9 @@ fn classify(address: &str, error: &io::Error) -> ConnectError {
 }
 
 fn endpoint(address: &str) -> io::Result<Endpoint> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, format!("{address:?} is not an address: {e}")))?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
+        io::Error::new(io::ErrorKind::InvalidInput, format!("{address:?} is not an address: {error}"))
+    })?;
     Ok(endpoint
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_INTERVAL)

@@ -55,7 +55,7 @@ pub(super) struct Guard<S> {
 
 impl GuardLayer {
     fn check(&self, caller: Option<&Caller>, path: &str) -> Result<Option<Peer>, Status> {
-        let Some((peer, not_after)) = caller.and_then(|c| c.peer.as_ref()) else {
+        let Some((peer, not_after)) = caller.and_then(|caller| caller.peer.as_ref()) else {
             return if path.starts_with(PUBLIC_SERVICE) {
                 Ok(None)
             } else {
@@ -95,7 +95,7 @@ where
                 if let Some(peer) = peer {
                     request.extensions_mut().insert(peer);
                 }
-                if let Some(address) = caller.and_then(|c| c.address) {
+                if let Some(address) = caller.and_then(|caller| caller.address) {
                     request.extensions_mut().insert(Address(address));
                 }
                 Either::Left(self.inner.call(request))

@@ -104,7 +104,8 @@ pub async fn join(address: &str, join_token: &str, node: &JoiningNode, clock: &C
         }
         other => other,
     })?;
-    let not_a_manager = |e: root::Error| JoinError::NotAManager { address: address.clone(), reason: e.to_string() };
+    let not_a_manager =
+        |error: root::Error| JoinError::NotAManager { address: address.clone(), reason: error.to_string() };
     let digest = root::digest(&found.root_pem).map_err(not_a_manager)?;
     if !root::is_named_by(&found.root_pem, &token.digest()).map_err(not_a_manager)? {
         let (expected, found) = (token.digest_text(), digest_text(&digest));
@@ -138,8 +139,8 @@ async fn fetch_root(address: &str, clock: &Clock) -> Result<GetRootCaResponse, J
     let none = || (String::new(), String::new());
     let stream = connect(address, tls::unauthenticated_client(clock)?, CONNECT_DEADLINE)
         .await
-        .map_err(|e| connect_error(e, none))?;
-    let channel = channel_over(stream, address).await.map_err(|e| connect_error(e, none))?;
+        .map_err(|error| connect_error(error, none))?;
+    let channel = channel_over(stream, address).await.map_err(|error| connect_error(error, none))?;
     let unavailable = |reason: String| JoinError::Unavailable { address: address.to_owned(), reason };
     match timeout(ROOT_DEADLINE, client(channel).get_root_ca(GetRootCaRequest {})).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
@@ -166,7 +167,8 @@ fn check_answer(
     clock: &Clock,
 ) -> Result<Identity, JoinError> {
     let invalid = |reason: String| JoinError::Answer { address: address.to_owned(), reason };
-    let identity = Identity::new(root_pem, &answer.chain_pem, key_pem, clock).map_err(|e| invalid(e.to_string()))?;
+    let identity =
+        Identity::new(root_pem, &answer.chain_pem, key_pem, clock).map_err(|error| invalid(error.to_string()))?;
     let subject = &identity.subject;
     if subject.node_id.as_str() != answer.node_id
         || subject.cluster_id != answer.cluster_id
@@ -174,7 +176,7 @@ fn check_answer(
     {
         return Err(invalid("the subject of the certificate does not match the answer".into()));
     }
-    identity.check(clock.now()).map_err(|e| invalid(e.to_string()))?;
+    identity.check(clock.now()).map_err(|error| invalid(error.to_string()))?;
     Ok(identity)
 }
 

@@ -199,5 +199,5 @@ fn renewal_at(not_before: SystemTime, not_after: SystemTime, fraction: f64) -> S
 fn chain(pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
     CertificateDer::pem_slice_iter(pem.as_bytes())
         .collect::<Result<_, _>>()
-        .map_err(|e| Error::Pem { what: "certificate", reason: e.to_string() })
+        .map_err(|error| Error::Pem { what: "certificate", reason: error.to_string() })
 }

@@ -166,7 +166,8 @@ async fn replace_identity(holder: &Holder, identity: Identity) -> Result<std::sy
 async fn request_from(holder: &Holder, address: &str) -> Result<Identity, RenewalFailure> {
     let refused = |reason: String| RenewalFailure::Refused { address: address.to_owned(), reason };
     holder.current().check_expiry(holder.clock().now())?;
-    let channel = Dialer::new(holder.clone()).channel(address, CONNECT_DEADLINE).map_err(|e| refused(e.to_string()))?;
+    let channel =
+        Dialer::new(holder.clone()).channel(address, CONNECT_DEADLINE).map_err(|error| refused(error.to_string()))?;
     let (key_pem, csr) = certificate::request().map_err(Error::from)?;
     let request = IssueCertificateRequest {
         csr: csr.into(),
@@ -201,7 +202,11 @@ mod tests {
         let issued = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         for (lifetime, fraction, after) in [(100, 0.5, 50), (100, 0.8, 80), (7_776_000, 0.5, 3_888_000), (2, 0.75, 1)] {
             let due = renewal_at(issued - BACKDATE, issued + Duration::from_secs(lifetime), fraction);
-            assert_eq!(due.duration_since(issued).map(|d| d.as_secs()).ok(), Some(after), "{lifetime} s, {fraction}");
+            assert_eq!(
+                due.duration_since(issued).map(|duration| duration.as_secs()).ok(),
+                Some(after),
+                "{lifetime} s, {fraction}"
+            );
         }
         // The lifetime of a certificate that is not backdated counts as zero, so renewal is due when it expires.
         assert_eq!(renewal_at(issued, issued + Duration::from_secs(10), 0.5), issued + Duration::from_secs(10));

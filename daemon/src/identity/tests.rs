@@ -107,13 +107,13 @@ impl NodeRegistry for State {
         Some(Arc::new(self.cluster.lock().unwrap().clone()))
     }
     async fn node(&self, id: &NodeId) -> Result<Option<Arc<Node>>, Status> {
-        Ok(self.nodes.lock().unwrap().iter().find(|n| n.id() == id).cloned().map(Arc::new))
+        Ok(self.nodes.lock().unwrap().iter().find(|node| node.id() == id).cloned().map(Arc::new))
     }
     async fn register(&self, node: NewNode) -> Result<(), Status> {
         if !*self.quorum.lock().unwrap() {
             return Err(Status::unavailable("no leader"));
         }
-        assert!(node.address.is_some_and(|a| a.ip().is_loopback()));
+        assert!(node.address.is_some_and(|address| address.ip().is_loopback()));
         let spec = NodeSpec { role: node.role.into(), availability: node.availability.into(), ..NodeSpec::default() };
         let node =
             Node { id: node.id.to_string(), spec: Some(spec), certificate_role: node.role.into(), ..Node::default() };
@@ -121,7 +121,7 @@ impl NodeRegistry for State {
         Ok(())
     }
     async fn set_certificate_role(&self, node_id: &NodeId, role: Role) -> Result<(), Status> {
-        self.nodes.lock().unwrap().iter_mut().find(|n| n.id() == node_id).unwrap().certificate_role = role.into();
+        self.nodes.lock().unwrap().iter_mut().find(|node| node.id() == node_id).unwrap().certificate_role = role.into();
         Ok(())
     }
 }
@@ -293,7 +293,7 @@ async fn each_role_can_call_only_its_services() {
         let identity = manager.state.identity(role, DAY, &Clock::default());
         let node = manager.node(identity, Clock::default());
         assert_call_succeeds(&node, &manager).await;
-        manager.client(&node).report(report(MANAGERS_ONLY)).await.map(|_| ()).map_err(|s| s.code())
+        manager.client(&node).report(report(MANAGERS_ONLY)).await.map(|_| ()).map_err(|status| status.code())
     };
     assert_eq!(call(Role::Manager).await, Ok(()));
     assert_eq!(call(Role::Worker).await, Err(Code::PermissionDenied));

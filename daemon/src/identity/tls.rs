@@ -134,7 +134,8 @@ fn roots(root_pem: &str) -> Result<RootCertStore, Error> {
 }
 
 fn key(pem: &str) -> Result<PrivateKeyDer<'static>, Error> {
-    PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|e| Error::Pem { what: "private key", reason: e.to_string() })
+    PrivateKeyDer::from_pem_slice(pem.as_bytes())
+        .map_err(|error| Error::Pem { what: "private key", reason: error.to_string() })
 }
 
 /// Verifies like the inner verifier, but also accepts certificates whose validity has not begun.
@@ -239,7 +240,7 @@ impl ServerCertVerifier for Accepted {
             }
             Self::Node { verifier, node_id, cluster_id } => {
                 verifier.verify_client_cert(leaf, chain, now)?;
-                let found = certificate::read(leaf).map_err(|e| rustls::Error::General(e.to_string()))?.subject;
+                let found = certificate::read(leaf).map_err(|error| rustls::Error::General(error.to_string()))?.subject;
                 let expected = node_id.as_deref().unwrap_or(&found.node_id);
                 if found.node_id == expected && found.cluster_id == *cluster_id {
                     return Ok(ServerCertVerified::assertion());

@@ -61,7 +61,7 @@ impl Member {
             let Some(manager) = self.manager().filter(|manager| !manager.has_moved()) else { continue };
             let membership = self.membership();
             let own = membership.addresses.advertise.to_string();
-            let others: Vec<String> = membership.managers.iter().filter(|m| **m != own).cloned().collect();
+            let others: Vec<String> = membership.managers.iter().filter(|manager| **manager != own).cloned().collect();
             let has_leader = manager.raft().leadership().borrow().leader.is_some();
             if others.is_empty() || is_admitted(&manager.raft().members(), membership.raft_id, has_leader) {
                 self.set_group_error(|_| None);
@@ -176,7 +176,7 @@ fn set_log_aside(data_dir: &Path) -> Result<()> {
 /// a leader may have been removed without knowing it; if the group just has no leader, another join request does no
 /// harm.
 fn is_admitted(members: &[raft::Member], raft_id: u64, has_leader: bool) -> bool {
-    has_leader && members.iter().any(|m| m.id == raft_id && m.voter)
+    has_leader && members.iter().any(|member| member.id == raft_id && member.voter)
 }
 
 fn knows_other_managers(membership: &SwarmRecord) -> bool {

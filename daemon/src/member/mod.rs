@@ -268,7 +268,7 @@ impl Member {
     }
 
     pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
-        self.manager.read().as_ref().map(|r| Arc::clone(&r.manager))
+        self.manager.read().as_ref().map(|running| Arc::clone(&running.manager))
     }
 
     fn set_manager(&self, running: RunningManager) {
@@ -313,5 +313,5 @@ impl Member {
 fn known_managers(membership: &SwarmRecord, role: Role) -> Vec<String> {
     let own = (role == Role::Manager).then(|| membership.addresses.advertise.to_string());
     let mut seen = HashSet::new();
-    own.into_iter().chain(membership.managers.iter().cloned()).filter(|m| seen.insert(m.clone())).collect()
+    own.into_iter().chain(membership.managers.iter().cloned()).filter(|manager| seen.insert(manager.clone())).collect()
 }

@@ -75,7 +75,7 @@ impl Member {
         let mut identity = self.identity.watch();
         if identity.borrow_and_update().subject.role != wanted {
             self.identity.renew_now();
-            let renewed = identity.wait_for(|i| i.subject.role == wanted);
+            let renewed = identity.wait_for(|identity| identity.subject.role == wanted);
             let renewed = self.stop.run_until_cancelled(tokio::time::timeout(CERTIFICATE_TIMEOUT, renewed));
             match renewed.await.context(STOPPED)? {
                 Ok(Ok(_)) => {}

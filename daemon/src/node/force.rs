@@ -28,7 +28,7 @@ impl Node {
     pub(super) async fn force_new_cluster(&self, request: &Init) -> Result<OwnedNodeId, ApiError> {
         let member = self.member();
         let (old, identity) = self.require_manager_state(member.as_deref())?;
-        if let Some(manager) = member.as_ref().and_then(|m| m.manager())
+        if let Some(manager) = member.as_ref().and_then(|member| member.manager())
             && manager.raft().members().len() > 1
         {
             require_no_leader(&manager).await?;
@@ -81,13 +81,13 @@ impl Node {
             }
         };
         if let Some(removal) =
-            self.removed.borrow().as_ref().filter(|r| r.node_id == identity.current().subject.node_id)
+            self.removed.borrow().as_ref().filter(|removed| removed.node_id == identity.current().subject.node_id)
         {
             return Err(ApiError::unavailable(removal));
         }
         // A manager that was never admitted to the Raft group has no state.
         let is_manager = match member {
-            Some(member) => member.manager().is_some_and(|m| !m.raft().members().is_empty()),
+            Some(member) => member.manager().is_some_and(|manager| !manager.raft().members().is_empty()),
             None => identity.current().is_manager() && data_dir.join("raft").exists(),
         };
         if !is_manager {
@@ -119,7 +119,8 @@ impl Node {
 /// second cluster. Waits a moment, because a manager does not notice the loss of the quorum at once.
 async fn require_no_leader(manager: &skep_manager::Manager) -> Result<(), ApiError> {
     let mut leadership = manager.raft().leadership();
-    match tokio::time::timeout(LEADER_LOSS_TIMEOUT, leadership.wait_for(|l| l.leader.is_none())).await {
+    match tokio::time::timeout(LEADER_LOSS_TIMEOUT, leadership.wait_for(|leadership| leadership.leader.is_none())).await
+    {
         Ok(_) => manager.raft().removal().map_or(Ok(()), |error| Err(ApiError::unavailable(error))),
         Err(_) => Err(ApiError::unavailable(
             "The swarm has a leader and a quorum of managers, so --force-new-cluster is not needed. To remove managers, demote \

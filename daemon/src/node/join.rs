@@ -60,7 +60,7 @@ impl Node {
         if request.remotes.is_empty() {
             return Err(ApiError::bad_request("give the address of a manager to join"));
         }
-        let remotes: Vec<String> = request.remotes.iter().map(|r| addresses::with_port(r)).collect();
+        let remotes: Vec<String> = request.remotes.iter().map(|remote| addresses::with_port(remote)).collect();
         let plan =
             JoinParameters { token: request.token, availability: request.availability.into(), addresses, remotes };
         self.store_join(&plan).map_err(|error| internal(anyhow::Error::from(error)))?;
@@ -178,7 +178,8 @@ impl Node {
     async fn try_join(&self, plan: &JoinParameters, cancel: &CancellationToken) -> Result<(), JoinFailure> {
         // Bind the port before requesting a certificate: with a certificate, the swarm lists the node, even if it can't
         // listen. A worker checks the port too, because it may be promoted later.
-        let listener = member::listen(plan.addresses.listen).await.map_err(|e| JoinFailure::Final(internal(e)))?;
+        let listener =
+            member::listen(plan.addresses.listen).await.map_err(|error| JoinFailure::Final(internal(error)))?;
         let requested = Box::pin(self.request_identity(plan));
         let identity = cancel.run_until_cancelled(requested).await;
         let stopped = || JoinFailure::Final(ApiError::unavailable("the join was given up"));

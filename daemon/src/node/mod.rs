@@ -475,7 +475,7 @@ impl Node {
 
     /// The manager on this node, if this node is a manager.
     pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
-        self.member().and_then(|m| m.manager())
+        self.member().and_then(|member| member.manager())
     }
 
     /// The assignment of a network. If this node has none, an assignment with the id as the name.
@@ -513,7 +513,7 @@ impl Node {
                 let listed = view
                     .state
                     .managers()
-                    .filter_map(|n| Some((n.id().to_owned(), n.manager.as_ref()?.address.clone())));
+                    .filter_map(|node| Some((node.id().to_owned(), node.manager.as_ref()?.address.clone())));
                 listed.collect()
             }
             None => membership.managers.iter().map(|address| (OwnedNodeId::default(), address.clone())).collect(),

@@ -57,8 +57,8 @@ impl Constraint {
             return Err(wrong("has no value: write one after the operator"));
         }
         let is_word = key.len() > 1
-            && key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
-            && key.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+            && key.starts_with(|character: char| character.is_ascii_alphabetic() || character == '_')
+            && key.chars().all(|character| character.is_ascii_alphanumeric() || "-_.".contains(character));
         let key =
             NodeProperty::parse(key).or(is_word.then_some(NodeProperty::Unknown)).ok_or_else(|| wrong(UNKNOWN_KEY))?;
         Ok(Self { key, equal, value: value.to_owned() })
@@ -68,7 +68,7 @@ impl Constraint {
     pub fn concern(&self, text: &str) -> Option<ParseError> {
         let why = match &self.key {
             NodeProperty::Unknown => UNKNOWN_KEY,
-            NodeProperty::Role if !["manager", "worker"].iter().any(|r| self.value.eq_ignore_ascii_case(r)) => {
+            NodeProperty::Role if !["manager", "worker"].iter().any(|role| self.value.eq_ignore_ascii_case(role)) => {
                 "has an unknown role: use manager or worker"
             }
             NodeProperty::Ip if !self.is_address() => "has an invalid address: use an IPv4 address or subnet",
@@ -94,7 +94,8 @@ impl Constraint {
     /// Checks the operator and the name of a label. `text`: the constraint as the user wrote it.
     pub fn check(&self, text: &str) -> Result<(), ParseError> {
         let wrong = |why| Err(ParseError { text: text.to_owned(), why });
-        let plain = |name: &str| name.chars().all(|c| c.is_alphanumeric() || "-_./".contains(c));
+        let plain =
+            |name: &str| name.chars().all(|character| character.is_alphanumeric() || "-_./".contains(character));
         match &self.key {
             _ if self.value.starts_with('=') => wrong("has an unknown operator: use == or !="),
             NodeProperty::NodeLabel(name) | NodeProperty::EngineLabel(name) if !plain(name) => {
@@ -121,8 +122,10 @@ impl Constraint {
             NodeProperty::Role => same(node.spec().role().word()),
             NodeProperty::Os => same(&platform.os),
             NodeProperty::Arch => architecture(&platform.architecture) == architecture(&self.value),
-            NodeProperty::NodeLabel(name) => node.spec().annotations().labels.get(name).is_some_and(|v| same(v)),
-            NodeProperty::EngineLabel(name) => description.engine_labels.get(name).is_some_and(|v| same(v)),
+            NodeProperty::NodeLabel(name) => {
+                node.spec().annotations().labels.get(name).is_some_and(|value| same(value))
+            }
+            NodeProperty::EngineLabel(name) => description.engine_labels.get(name).is_some_and(|value| same(value)),
             NodeProperty::Unknown => false,
         }
     }
@@ -186,7 +189,8 @@ pub enum Mismatch {
 impl Class {
     /// Parses the constraints and platforms of a placement.
     pub fn of(placement: &Placement) -> Self {
-        let constraints: Result<Vec<_>, _> = placement.constraints.iter().map(|c| Constraint::parse(c)).collect();
+        let constraints: Result<Vec<_>, _> =
+            placement.constraints.iter().map(|constraint| Constraint::parse(constraint)).collect();
         let mut constraints = constraints.ok();
         if let Some(list) = &mut constraints {
             list.sort();
@@ -205,7 +209,8 @@ impl Class {
 
     /// Whether the node may run tasks of this class.
     pub fn check(&self, node: &Node) -> Result<(), Mismatch> {
-        let allowed = self.constraints.as_ref().is_some_and(|list| list.iter().all(|c| c.allows(node)));
+        let allowed =
+            self.constraints.as_ref().is_some_and(|list| list.iter().all(|constraint| constraint.allows(node)));
         if !allowed {
             return Err(Mismatch::Constraint);
         }
@@ -344,7 +349,10 @@ mod tests {
     #[test]
     fn platforms() {
         let class = |list: &[(&str, &str)]| {
-            let platforms = list.iter().map(|(a, o)| Platform { architecture: (*a).into(), os: (*o).into() }).collect();
+            let platforms = list
+                .iter()
+                .map(|(architecture, os)| Platform { architecture: (*architecture).into(), os: (*os).into() })
+                .collect();
             Class::of(&Placement { platforms, ..Placement::default() })
         };
         assert_eq!(class(&[]).check(&node()), Ok(()));

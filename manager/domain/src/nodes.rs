@@ -70,7 +70,9 @@ impl DirtyNodes {
         let last = std::mem::replace(&mut self.inputs, inputs.clone());
         let has_same_timeouts = |last: &State| defaults::heartbeat(last) == defaults::heartbeat(view);
         let difference = self.last.replace(view.clone()).filter(has_same_timeouts).map(|last| view.since(&last));
-        let Some(difference) = difference.filter(|d| !d.cluster && last.elected_at == inputs.elected_at) else {
+        let Some(difference) =
+            difference.filter(|difference| !difference.cluster && last.elected_at == inputs.elected_at)
+        else {
             (self.deadlines, self.by_time) = Default::default();
             return view.nodes().map(|node| node.id().to_owned()).collect();
         };
@@ -416,7 +418,7 @@ pub fn advice_for_down_node(state: &State, task: &Task) -> &'static str {
 
 /// Whether the state of a task can't be determined, because its node is down or was removed.
 pub fn is_lost(state: &State, task: &Task) -> bool {
-    !task.node_id.is_empty() && state.node_of(task).is_none_or(|n| node_state(&n) == NodeState::Down)
+    !task.node_id.is_empty() && state.node_of(task).is_none_or(|node| node_state(&node) == NodeState::Down)
 }
 
 /// The name of a node for messages, or its id if it was removed.

@@ -68,7 +68,7 @@ pub(crate) fn membership_of(membership: v1::RaftMembership) -> Result<Membership
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
-    Membership::new(configs, nodes).map_err(|e| CodecError::Membership { reason: e.to_string() })
+    Membership::new(configs, nodes).map_err(|error| CodecError::Membership { reason: error.to_string() })
 }
 
 pub(crate) fn meta_to(meta: &SnapshotMeta) -> v1::RaftSnapshotMeta {

@@ -166,7 +166,7 @@ impl Config {
             // are on.
             ..openraft::Config::default()
         };
-        config.validate().map_err(|e| Error::Config(e.to_string()))
+        config.validate().map_err(|error| Error::Config(error.to_string()))
     }
 }
 

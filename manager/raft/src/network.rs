@@ -106,7 +106,7 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
 
 impl PeerClient {
     fn client(&self, purpose: Purpose) -> RpcResult<(RaftClient<Connection>, Arc<Health>)> {
-        self.pool.client(&self.address, purpose).map_err(|e| Unreachable::new(&e).into())
+        self.pool.client(&self.address, purpose).map_err(|error| Unreachable::new(&error).into())
     }
 
     /// Makes a unary call. If the answer arrives after the library's deadline, it still proves that the connection
@@ -190,7 +190,8 @@ fn invalid(error: &codec::CodecError) -> RPCError<TypeConfig> {
 }
 
 fn check_gapless(request: &AppendEntriesRequest<TypeConfig>) -> RpcResult<()> {
-    codec::check_gapless(request.prev_log_id.as_ref().map(|id| id.index), &request.entries).map_err(|e| invalid(&e))
+    codec::check_gapless(request.prev_log_id.as_ref().map(|id| id.index), &request.entries)
+        .map_err(|error| invalid(&error))
 }
 
 impl RaftNetworkV2<TypeConfig> for PeerClient {
@@ -219,7 +220,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 response
             }
         };
-        let response = codec::append_response_of(&rpc, response).map_err(|e| invalid(&e))?;
+        let response = codec::append_response_of(&rpc, response).map_err(|error| invalid(&error))?;
         // A heartbeat contains the newest entry that the manager has acknowledged. After a conflict, the entry is
         // missing.
         if let (Err(AppendError::Conflict { .. }), Some(matched), []) = (&response, &rpc.prev_log_id, &*rpc.entries) {
@@ -274,7 +275,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let request = codec::vote_request_to(self.target, &rpc, false);
         let call = |mut client: RaftClient<Connection>| async move { client.vote(request).await };
         let response = self.call(Purpose::Control, RPCTypes::Vote, &option, call).await?;
-        codec::vote_response_of(response).map_err(|e| invalid(&e))
+        codec::vote_response_of(response).map_err(|error| invalid(&error))
     }
 
     async fn pre_vote(
@@ -285,7 +286,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let request = codec::vote_request_to(self.target, &rpc, true);
         let call = |mut client: RaftClient<Connection>| async move { client.vote(request).await };
         let response = self.call(Purpose::Control, RPCTypes::Vote, &option, call).await?;
-        codec::vote_response_of(response).map_err(|e| invalid(&e))
+        codec::vote_response_of(response).map_err(|error| invalid(&error))
     }
 
     async fn full_snapshot(
@@ -406,7 +407,9 @@ impl Replies<'_> {
                     self.received += 1;
                     self.health.record_success();
                     return Some(
-                        codec::appended_of(response).map_err(|e| invalid(&e)).and_then(|reply| self.check(reply)),
+                        codec::appended_of(response)
+                            .map_err(|error| invalid(&error))
+                            .and_then(|reply| self.check(reply)),
                     );
                 }
                 Ok(Ok(None)) => return self.stream_error.get().cloned().map(Err),

@@ -63,7 +63,7 @@ async fn append_sole_membership(log: &mut LogStore, snapshot: Option<LogId>, con
     let leader_id = LeaderId { term, node_id: config.node };
     let nodes = BTreeMap::from([(config.node, Node { addr: config.address.clone() })]);
     let membership = Membership::new(vec![BTreeSet::from([config.node])], nodes);
-    let membership = membership.map_err(|e| Error::Membership(e.to_string()))?;
+    let membership = membership.map_err(|error| Error::Membership(error.to_string()))?;
     let log_id = LogId { leader_id, index: last.index + 1 };
     let entry = Entry { log_id, payload: Payload::Membership(membership) };
     // The vote first, because the log must not have an entry of a higher term than the vote.

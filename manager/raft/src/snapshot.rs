@@ -156,9 +156,9 @@ impl SnapshotFile {
         file.read(&chain, head.len() as u64, &mut sealed).map_err(|_| damaged("it is too short"))?;
         let plain = cipher
             .open(&header_aad(&id), &sealed, || format!("the snapshot in {}", path.display()))
-            .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-        let meta = v1::RaftSnapshotMeta::decode(&plain[..]).map_err(|e| damaged(&e.to_string()))?;
-        let meta = codec::meta_of(meta).map_err(|e| damaged(&e.to_string()))?;
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        let meta = v1::RaftSnapshotMeta::decode(&plain[..]).map_err(|error| damaged(&error.to_string()))?;
+        let meta = codec::meta_of(meta).map_err(|error| damaged(&error.to_string()))?;
         let frames_at = head.len() as u64 + u64::from(len);
         Ok(Self { meta, file, chain, id, frames_at })
     }
@@ -268,7 +268,8 @@ impl FrameReader {
         file.read(chain, self.at + 5, &mut sealed).map_err(|_| damaged(path, "its end is missing"))?;
         let aad = frame_aad(&self.file.id, self.number, last);
         let what = || format!("frame {} of the snapshot in {}", self.number, path.display());
-        let plain = file.cipher.open(&aad, &sealed, what).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+        let plain =
+            file.cipher.open(&aad, &sealed, what).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         self.at += 5 + len as u64;
         self.number += 1;
         self.done = last;

@@ -165,9 +165,9 @@ fn refusal(dir: &Path, key: [u8; 32]) -> String {
 async fn the_log_is_the_same_after_a_restart() {
     let (dir, mut log, closer) = create();
     log.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
-    append(&mut log, (0..500).map(|i| entry(1, i, format!("old {i}").as_bytes())).collect()).await;
+    append(&mut log, (0..500).map(|index| entry(1, index, format!("old {index}").as_bytes())).collect()).await;
     log.truncate_after(Some(id(1, 399))).await.unwrap();
-    append(&mut log, (400..600).map(|i| entry(3, i, format!("new {i}").as_bytes())).collect()).await;
+    append(&mut log, (400..600).map(|index| entry(3, index, format!("new {index}").as_bytes())).collect()).await;
     log.save_committed(Some(id(3, 590))).await.unwrap();
     log.purge(id(1, 99)).await.unwrap();
     close(log, closer).await;
@@ -209,7 +209,7 @@ fn a_log_of_disk_version_1_is_refused_and_not_changed() {
 async fn a_purge_returns_immediately_and_is_written_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, closer, storage) = HangingStorage::open(dir.path(), KEY);
-    append(&mut log, (0..100).map(|i| entry(1, i, b"old")).collect()).await;
+    append(&mut log, (0..100).map(|index| entry(1, index, b"old")).collect()).await;
     let hanging = storage.hang();
     assert!(log.purge(id(1, 99)).now_or_never().is_some(), "the purge waits for the disk");
     let (done, mut durable) = TypeConfig::oneshot();
@@ -235,7 +235,9 @@ async fn reads_combine_memory_and_disk_within_the_size_limit() {
         append(&mut log, vec![entry(1, i, &vec![i as u8; 100_000])]).await;
     }
     let all = log.try_get_log_entries(0..150).await.unwrap();
-    assert!(all.iter().enumerate().all(|(i, e)| *e == entry(1, i as u64, &vec![i as u8; 100_000])));
+    assert!(
+        all.iter().enumerate().all(|(index, stored)| *stored == entry(1, index as u64, &vec![index as u8; 100_000]))
+    );
     assert_eq!(all.len(), 150);
     let mut next = 0;
     while next < 150 {
@@ -245,8 +247,11 @@ async fn reads_combine_memory_and_disk_within_the_size_limit() {
         next += some.len() as u64;
     }
     let stream = log.entries_stream(0..150).await;
-    let indexes: Vec<u64> =
-        futures::StreamExt::collect::<Vec<_>>(stream).await.into_iter().map(|e| e.unwrap().log_id.index).collect();
+    let indexes: Vec<u64> = futures::StreamExt::collect::<Vec<_>>(stream)
+        .await
+        .into_iter()
+        .map(|entry| entry.unwrap().log_id.index)
+        .collect();
     assert_eq!(indexes, (0..150).collect::<Vec<_>>());
     close(log, closer).await;
 }
@@ -254,11 +259,11 @@ async fn reads_combine_memory_and_disk_within_the_size_limit() {
 #[tokio::test]
 async fn a_gap_is_not_written_and_a_read_of_purged_entries_returns_the_next_one() {
     let (_dir, mut log, closer) = create();
-    append(&mut log, (0..100).map(|i| entry(1, i, b"x")).collect()).await;
+    append(&mut log, (0..100).map(|index| entry(1, index, b"x")).collect()).await;
     log.purge(id(1, 49)).await.unwrap();
     for (start, end, first) in [(10, 60, Some(50)), (10, 20, Some(50)), (50, 60, Some(50)), (100, 110, None)] {
         let some = log.limited_get_log_entries(start, end).await.unwrap();
-        assert_eq!(some.first().map(|e| e.log_id.index), first, "{start}..{end}");
+        assert_eq!(some.first().map(|entry| entry.log_id.index), first, "{start}..{end}");
     }
     assert!(log.try_get_log_entries(10..20).await.unwrap().is_empty());
     for (what, entries) in [
@@ -327,7 +332,7 @@ async fn reopen_damaged(damage: impl Fn(&mut Vec<u8>)) -> Result<Option<LogId>, 
 }
 
 fn used(bytes: &[u8]) -> usize {
-    bytes.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1)
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1)
 }
 
 #[tokio::test]
@@ -419,14 +424,14 @@ async fn all_files_are_encrypted() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, closer, snapshots) = crate::files::open(dir.path(), KEY).unwrap();
     let command = [SECRET, b" ", SECRET].concat();
-    append(&mut log, (0..200).map(|i| entry(1, i, &command)).collect()).await;
+    append(&mut log, (0..200).map(|index| entry(1, index, &command)).collect()).await;
     let file = snapshots.write(&SnapshotMeta::default(), |out| out.write_all(SECRET)).unwrap();
     snapshots.set_current(file, false).unwrap();
     close(log, closer).await;
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
     for bytes in [read_blocks(dir.path()), std::fs::read(dir.path().join("position")).unwrap()] {
         for word in [SECRET, b"battery", b"correct horse"] {
-            assert!(!bytes.windows(word.len()).any(|w| w == word));
+            assert!(!bytes.windows(word.len()).any(|window| window == word));
         }
     }
 }

@@ -56,7 +56,7 @@ pub fn role_name(role: Role) -> &'static str {
 /// # Errors
 /// [`Error::Malformed`], [`Error::NotANode`].
 pub fn read(der: &[u8]) -> Result<Certificate, Error> {
-    let (rest, parsed) = X509Certificate::from_der(der).map_err(|e| Error::Malformed(e.to_string()))?;
+    let (rest, parsed) = X509Certificate::from_der(der).map_err(|error| Error::Malformed(error.to_string()))?;
     if !rest.is_empty() {
         return Err(Error::Malformed("there is data after its end".into()));
     }
@@ -88,7 +88,7 @@ pub fn common_name(der: &[u8]) -> Option<String> {
 /// # Errors
 /// [`Error::Malformed`].
 pub fn issuer(der: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Error> {
-    let (_, parsed) = X509Certificate::from_der(der).map_err(|e| Error::Malformed(e.to_string()))?;
+    let (_, parsed) = X509Certificate::from_der(der).map_err(|error| Error::Malformed(error.to_string()))?;
     Ok((parsed.subject().as_raw().to_vec(), parsed.public_key().raw.to_vec()))
 }
 
@@ -97,11 +97,11 @@ pub fn issuer(der: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Error> {
 /// # Errors
 /// The system returns no random numbers.
 pub fn request() -> Result<(String, Vec<u8>), Error> {
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| Error::Key(e.to_string()))?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| Error::Key(error.to_string()))?;
     // The CA sets the subject.
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
-    let request = params.serialize_request(&key).map_err(|e| Error::Key(e.to_string()))?;
+    let request = params.serialize_request(&key).map_err(|error| Error::Key(error.to_string()))?;
     Ok((key.serialize_pem(), request.der().to_vec()))
 }
 
@@ -110,7 +110,7 @@ pub fn request() -> Result<(String, Vec<u8>), Error> {
 /// # Errors
 /// [`Error::Key`].
 pub fn public_key(key_pem: &str) -> Result<Vec<u8>, Error> {
-    KeyPair::from_pem(key_pem).map(|key| key.der_bytes().to_vec()).map_err(|e| Error::Key(e.to_string()))
+    KeyPair::from_pem(key_pem).map(|key| key.der_bytes().to_vec()).map_err(|error| Error::Key(error.to_string()))
 }
 
 fn node_id(subject: &X509Name<'_>) -> Option<String> {

@@ -60,25 +60,26 @@ impl Issuer {
     /// # Errors
     /// Why they refuse them.
     pub(super) fn verify(&self, now: SystemTime) -> Result<(), Error> {
-        let refused = |e: &dyn std::fmt::Display| Error::Certificate(format!("nodes refuse what it signs: {e}"));
-        let (_, request) = certificate::request().map_err(|e| refused(&e))?;
+        let refused =
+            |error: &dyn std::fmt::Display| Error::Certificate(format!("nodes refuse what it signs: {error}"));
+        let (_, request) = certificate::request().map_err(|error| refused(&error))?;
         let subject = Peer { node_id: "sample".into(), role: Role::Manager, cluster_id: "sample".into() };
         let chain = certificates(&self.sign(&request, &subject, Duration::from_secs(60), now)?)?;
         let mut roots = RootCertStore::empty();
         for root in certificates(&self.trusted_pem)? {
-            roots.add(root).map_err(|e| refused(&e))?;
+            roots.add(root).map_err(|error| refused(&error))?;
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        let verifier = verifier.map_err(|e| refused(&e))?;
+        let verifier = verifier.map_err(|error| refused(&error))?;
         let now = UnixTime::since_unix_epoch(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
         let (leaf, intermediates) = chain.split_first().ok_or_else(|| refused(&"there is no certificate"))?;
-        verifier.verify_client_cert(leaf, intermediates, now).map(drop).map_err(|e| refused(&e))
+        verifier.verify_client_cert(leaf, intermediates, now).map(drop).map_err(|error| refused(&error))
     }
 }
 
 /// Parses all certificates in a PEM text.
 pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
     let parsed = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>();
-    parsed.map_err(|e| Error::Certificate(e.to_string()))
+    parsed.map_err(|error| Error::Certificate(error.to_string()))
 }

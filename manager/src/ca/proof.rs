@@ -30,7 +30,7 @@ impl RootCa {
     /// # Errors
     /// [`Error::Key`].
     pub(crate) fn prove_member(&self, node_id: &NodeId, raft_id: u64) -> Result<Vec<u8>, Error> {
-        self.key()?.sign(&statement(node_id, raft_id)).map_err(|e| Error::Sign(e.to_string()))
+        self.key()?.sign(&statement(node_id, raft_id)).map_err(|error| Error::Sign(error.to_string()))
     }
 
     /// Adds the proof and the signature to an announcement of node `node_id`.
@@ -43,7 +43,8 @@ impl RootCa {
         mut leader: AnnounceLeaderRequest,
     ) -> Result<AnnounceLeaderRequest, Error> {
         leader.proof = self.prove_member(node_id, leader.raft_id)?.into();
-        let signature = self.key()?.sign(&announcement(node_id, &leader)).map_err(|e| Error::Sign(e.to_string()))?;
+        let signature =
+            self.key()?.sign(&announcement(node_id, &leader)).map_err(|error| Error::Sign(error.to_string()))?;
         Ok(AnnounceLeaderRequest { signature: signature.into(), ..leader })
     }
 }
@@ -56,7 +57,7 @@ impl RootKey {
     /// [`Error::Certificate`].
     pub(crate) fn of(certificate_der: &[u8]) -> Result<Self, Error> {
         let (_, certificate) =
-            X509Certificate::from_der(certificate_der).map_err(|e| Error::Certificate(e.to_string()))?;
+            X509Certificate::from_der(certificate_der).map_err(|error| Error::Certificate(error.to_string()))?;
         let key = certificate.public_key();
         // Only a root CA that a user supplied can have another key type than ECDSA P-256.
         let algorithm: &'static dyn VerificationAlgorithm = match key.parsed() {

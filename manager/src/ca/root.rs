@@ -72,7 +72,7 @@ impl RootCa {
     /// # Errors
     /// The system returns no random numbers.
     pub fn create(now: SystemTime) -> Result<Self, Error> {
-        let sign = |e: rcgen::Error| Error::Sign(e.to_string());
+        let sign = |error: rcgen::Error| Error::Sign(error.to_string());
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(sign)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
@@ -91,8 +91,8 @@ impl RootCa {
     /// # Errors
     /// The certificate or the key is invalid. Whether they match is checked when a certificate is signed.
     pub fn load(stored: &v1::RootCa) -> Result<Self, Error> {
-        let key =
-            PrivatePkcs8KeyDer::from_pem_slice(stored.key_pem.as_bytes()).map_err(|e| Error::Key(e.to_string()))?;
+        let key = PrivatePkcs8KeyDer::from_pem_slice(stored.key_pem.as_bytes())
+            .map_err(|error| Error::Key(error.to_string()))?;
         let derived = Sha256::new().chain_update(b"skep join token\0").chain_update(key.secret_pkcs8_der()).finalize();
         Ok(Self {
             digest: digest(&stored.certificate_pem)?,
@@ -157,7 +157,7 @@ impl RootCa {
 
     /// Parses the private key of the CA.
     pub(super) fn key(&self) -> Result<KeyPair, Error> {
-        KeyPair::from_pem(&self.key_pem).map_err(|e| Error::Key(e.to_string()))
+        KeyPair::from_pem(&self.key_pem).map_err(|error| Error::Key(error.to_string()))
     }
 
     pub(super) fn token_key(&self) -> &hmac::Key {
@@ -174,7 +174,7 @@ impl RootCa {
     /// The request is invalid, not signed with its key, or not for P-256; or the root CA can't sign.
     pub fn sign(&self, request: &[u8], subject: &Peer, lifetime: Duration, now: SystemTime) -> Result<String, Error> {
         let public_key = requested_key(request)?;
-        let sign = |e: rcgen::Error| Error::Sign(e.to_string());
+        let sign = |error: rcgen::Error| Error::Sign(error.to_string());
         let mut params = CertificateParams::default();
         let role = certificate::role_name(subject.role);
         let name = &mut params.distinguished_name;
@@ -210,7 +210,7 @@ impl RootCa {
         lifetime: Duration,
         now: SystemTime,
     ) -> Result<(String, PrivateKeyDer<'static>), Error> {
-        let sign = |e: rcgen::Error| Error::Sign(e.to_string());
+        let sign = |error: rcgen::Error| Error::Sign(error.to_string());
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(sign)?;
         let mut params = CertificateParams::new(names).map_err(sign)?;
         params.distinguished_name = rcgen::DistinguishedName::new();
@@ -227,16 +227,16 @@ impl RootCa {
     /// Signs a certificate for a public key. Returns PEM.
     pub(super) fn sign_params(&self, params: &CertificateParams, key: &impl PublicKeyData) -> Result<String, Error> {
         let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, self.key()?);
-        let issuer = issuer.map_err(|e| Error::Certificate(e.to_string()))?;
-        Ok(params.signed_by(key, &issuer).map_err(|e| Error::Sign(e.to_string()))?.pem())
+        let issuer = issuer.map_err(|error| Error::Certificate(error.to_string()))?;
+        Ok(params.signed_by(key, &issuer).map_err(|error| Error::Sign(error.to_string()))?.pem())
     }
 }
 
 /// The public key in a certificate (PEM), DER.
 fn public_key(certificate_pem: &str) -> Result<Vec<u8>, Error> {
     let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes());
-    let der = der.map_err(|e| Error::Certificate(e.to_string()))?;
-    let (_, public_key) = certificate::issuer(&der).map_err(|e| Error::Certificate(e.to_string()))?;
+    let der = der.map_err(|error| Error::Certificate(error.to_string()))?;
+    let (_, public_key) = certificate::issuer(&der).map_err(|error| Error::Certificate(error.to_string()))?;
     Ok(public_key)
 }
 
@@ -261,8 +261,8 @@ fn wrap_in_pkcs8(key: &[u8], public_key: &[u8]) -> Option<Vec<u8>> {
 /// # Errors
 /// [`Error::Certificate`].
 pub fn digest(certificate_pem: &str) -> Result<[u8; 32], Error> {
-    let der =
-        CertificateDer::from_pem_slice(certificate_pem.as_bytes()).map_err(|e| Error::Certificate(e.to_string()))?;
+    let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
+        .map_err(|error| Error::Certificate(error.to_string()))?;
     Ok(Sha256::digest(&der).into())
 }
 
@@ -283,7 +283,7 @@ fn requested_key(request: &[u8]) -> Result<rcgen::PublicKey, Error> {
         return Err(refused("it is larger than 8 KiB"));
     }
     let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))
-        .map_err(|e| Error::Request(e.to_string()))?;
+        .map_err(|error| Error::Request(error.to_string()))?;
     let key = request.public_key;
     // An uncompressed P-256 point has 65 bytes. The signature algorithm alone does not determine the curve.
     if PublicKeyData::algorithm(&key) != &PKCS_ECDSA_P256_SHA256 || key.der_bytes().len() != 65 {

@@ -110,9 +110,9 @@ fn start(cluster: &mut Cluster, new: &RootCa, now: SystemTime) -> Result<(), Err
 /// Checks the root CA of a client.
 fn checked(given: &v1::RootCa, now: SystemTime) -> Result<RootCa, Error> {
     let refused = |reason: &str| Error::Certificate(reason.to_owned());
-    let found = certificates(&given.certificate_pem).map_err(|e| Error::Certificate(e.to_string()))?;
+    let found = certificates(&given.certificate_pem).map_err(|error| Error::Certificate(error.to_string()))?;
     let [der] = found.as_slice() else { return Err(refused("give exactly one certificate, in PEM format")) };
-    let (_, certificate) = X509Certificate::from_der(der).map_err(|e| refused(&e.to_string()))?;
+    let (_, certificate) = X509Certificate::from_der(der).map_err(|error| refused(&error.to_string()))?;
     if !certificate.is_ca() {
         return Err(refused("it is not the certificate of a CA"));
     }
@@ -147,7 +147,8 @@ fn subject(pem: &str) -> Result<DistinguishedName, Error> {
     let refused = || Error::Certificate("its subject has values of an unsupported type".to_owned());
     let mut name = DistinguishedName::new();
     for der in certificates(pem)? {
-        let (_, certificate) = X509Certificate::from_der(&der).map_err(|e| Error::Certificate(e.to_string()))?;
+        let (_, certificate) =
+            X509Certificate::from_der(&der).map_err(|error| Error::Certificate(error.to_string()))?;
         for attribute in certificate.subject().iter_attributes() {
             let oid: Vec<u64> = attribute.attr_type().iter().ok_or_else(refused)?.collect();
             let text = attribute.as_str().map_err(|_| refused())?;

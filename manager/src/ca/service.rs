@@ -177,7 +177,7 @@ impl CertificateAuthority for CaService {
             None => Err(Status::unauthenticated("a join token or a valid node certificate is needed")),
         };
         if let Err(status) = &answer {
-            let peer = address.map(|a| a.to_string());
+            let peer = address.map(|address| address.to_string());
             tracing::info!(peer, reason = status.message(), "the certificate request was refused");
         }
         answer.map(Response::new)
@@ -186,16 +186,16 @@ impl CertificateAuthority for CaService {
 
 fn load(cluster: &Cluster) -> Result<RootCa, Status> {
     let stored = cluster.root_ca.as_ref().ok_or_else(|| Status::unavailable("the cluster has no root CA yet"))?;
-    RootCa::load(stored).map_err(|e| Status::internal(e.to_string()))
+    RootCa::load(stored).map_err(|error| Status::internal(error.to_string()))
 }
 
 fn issuer(cluster: &Cluster) -> Result<Issuer, Status> {
-    Issuer::of(cluster).map_err(|e| Status::internal(e.to_string()))
+    Issuer::of(cluster).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Checks a token, and returns its role.
 fn check_token(token: &str, root: &RootCa, cluster: &Cluster) -> Result<Role, Status> {
-    let token = JoinToken::parse(token).map_err(|e| Reason::TokenMalformed.status(e.to_string()))?;
+    let token = JoinToken::parse(token).map_err(|error| Reason::TokenMalformed.status(error.to_string()))?;
     let current = cluster.join_tokens.clone().unwrap_or_default();
     match token.check(root, &current) {
         Validity::Valid(role) => Ok(role),

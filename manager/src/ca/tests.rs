@@ -132,7 +132,7 @@ impl NodeRegistry for FakeRegistry {
         Some(Arc::new(self.cluster.clone()))
     }
     async fn node(&self, id: &NodeId) -> Result<Option<Arc<Node>>, Status> {
-        Ok(self.nodes.lock().unwrap().iter().find(|n| n.id() == id).cloned().map(Arc::new))
+        Ok(self.nodes.lock().unwrap().iter().find(|node| node.id() == id).cloned().map(Arc::new))
     }
     async fn register(&self, node: NewNode) -> Result<(), Status> {
         let spec = NodeSpec { role: node.role.into(), availability: node.availability.into(), ..NodeSpec::default() };
@@ -148,7 +148,7 @@ impl NodeRegistry for FakeRegistry {
     }
     async fn set_certificate_role(&self, node_id: &NodeId, role: Role) -> Result<(), Status> {
         let mut nodes = self.nodes.lock().unwrap();
-        nodes.iter_mut().find(|n| n.id() == node_id).unwrap().certificate_role = role.into();
+        nodes.iter_mut().find(|node| node.id() == node_id).unwrap().certificate_role = role.into();
         Ok(())
     }
 }

@@ -57,7 +57,7 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateCluste
 }
 
 fn token(root: &RootCa, role: Role) -> Result<String, Status> {
-    ca::new_token(root, role).map_err(|e| Status::internal(e.to_string()))
+    ca::new_token(root, role).map_err(|error| Status::internal(error.to_string()))
 }
 
 fn stored(state: &State) -> Result<std::sync::Arc<Cluster>, Status> {

@@ -72,7 +72,8 @@ pub(super) async fn failures(control: &Control, request: GetRequest) -> Result<S
     if let Some(list) = state.service_failures(ServiceFailuresId::new(&reference)) {
         return Ok(list.as_ref().clone());
     }
-    let service = state.find_service(&reference).map_err(|e| errors::find(ObjectKind::Service, &reference, &e))?;
+    let service =
+        state.find_service(&reference).map_err(|error| errors::find(ObjectKind::Service, &reference, &error))?;
     let list = state.service_failures(ServiceFailuresId::new(service.name()));
     Ok(list.map_or_else(ServiceFailures::default, |list| list.as_ref().clone()))
 }

@@ -171,7 +171,7 @@ impl Control {
     pub(crate) fn require_current_manager<T>(&self, request: &Request<T>) -> Result<Peer, Status> {
         let peer = require_manager(request)?;
         let node = self.store.view().state.node(&peer.node_id);
-        match node.as_ref().and_then(|n| n.spec.as_ref()).map(skep_proto::v1::NodeSpec::role) {
+        match node.as_ref().and_then(|node| node.spec.as_ref()).map(skep_proto::v1::NodeSpec::role) {
             Some(Role::Manager) => Ok(peer),
             Some(Role::Worker) => Err(Status::permission_denied(format!(
                 "node {} is no longer a manager; run this on another manager",
@@ -189,7 +189,7 @@ impl Control {
         let (store, mut applied) = (Arc::clone(&self.store), self.store.applied());
         Box::pin(async move {
             let is_manager =
-                || store.view().state.node(&peer.node_id).is_some_and(|n| n.spec().role() == Role::Manager);
+                || store.view().state.node(&peer.node_id).is_some_and(|node| node.spec().role() == Role::Manager);
             while is_manager() && applied.changed().await.is_ok() {}
         })
     }

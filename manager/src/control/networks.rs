@@ -43,7 +43,8 @@ pub(super) async fn get(control: &Control, request: GetRequest) -> Result<Networ
 /// All networks.
 pub(super) async fn list(control: &Control, _: ListNetworksRequest) -> Result<ListNetworksResponse, Status> {
     let view = control.current().await?;
-    let networks = view.state.networks().filter(|n| !n.removing).map(|n| n.as_ref().clone()).collect();
+    let networks =
+        view.state.networks().filter(|network| !network.removing).map(|network| network.as_ref().clone()).collect();
     Ok(ListNetworksResponse { networks })
 }
 
@@ -74,5 +75,5 @@ pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) 
 }
 
 fn find(state: &State, reference: &str) -> Result<Arc<Network>, Status> {
-    state.find_network(reference).map_err(|e| errors::find(ObjectKind::Network, reference, &e))
+    state.find_network(reference).map_err(|error| errors::find(ObjectKind::Network, reference, &error))
 }

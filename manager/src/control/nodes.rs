@@ -31,7 +31,7 @@ pub(super) async fn get(control: &Control, request: GetRequest) -> Result<Node, 
 /// All nodes.
 pub(super) async fn list(control: &Control, _: ListNodesRequest) -> Result<ListNodesResponse, Status> {
     let view = control.current().await?;
-    Ok(ListNodesResponse { nodes: view.state.nodes().map(|n| show(control, n)).collect() })
+    Ok(ListNodesResponse { nodes: view.state.nodes().map(|node| show(control, node)).collect() })
 }
 
 /// Changes the specification of a node: availability, labels, role.
@@ -127,7 +127,7 @@ impl Control {
 
 /// Whether the manager with this Raft id was demoted.
 pub(super) fn demoted(state: &State, raft_id: u64) -> bool {
-    state.managers().any(|n| n.raft_id() == Some(raft_id) && role(n) == Role::Worker)
+    state.managers().any(|node| node.raft_id() == Some(raft_id) && role(node) == Role::Worker)
 }
 
 fn role(node: &Node) -> Role {
@@ -140,7 +140,7 @@ async fn wait_for_other_voter(control: &Control, node: &Node) -> Result<(), Stat
     let deadline = tokio::time::Instant::now() + PROMOTION_TIMEOUT;
     loop {
         let (state, members) = (control.store.view().state, control.raft.members());
-        let votes = |n: &&Arc<Node>| members.iter().any(|member| Some(member.id) == n.raft_id() && member.voter);
+        let votes = |node: &&Arc<Node>| members.iter().any(|member| Some(member.id) == node.raft_id() && member.voter);
         let others: Vec<_> =
             state.nodes().filter(|other| other.id != node.id && role(other) == Role::Manager).collect();
         if others.iter().any(votes) {
@@ -164,12 +164,13 @@ async fn wait_for_other_voter(control: &Control, node: &Node) -> Result<(), Stat
 async fn check_demotion(control: &Control, state: &State, node: &Node) -> Result<(), Status> {
     let Some(manager) = &node.manager else { return Ok(()) };
     let others = state.managers().filter(|other| other.id != node.id);
-    let managers: Vec<(&Arc<Node>, u64)> = others.filter_map(|n| Some((n, n.raft_id()?))).collect();
-    let leaving = managers.iter().filter(|(n, _)| role(n) == Role::Worker).map(|(_, id)| *id).collect();
+    let managers: Vec<(&Arc<Node>, u64)> = others.filter_map(|node| Some((node, node.raft_id()?))).collect();
+    let leaving = managers.iter().filter(|(node, _)| role(node) == Role::Worker).map(|(_, id)| *id).collect();
     match control.raft.check_quorum_without(manager.raft_id, &leaving).await {
         Err(raft::Error::WouldLoseQuorum { reachable, needed, .. }) => {
-            let down = managers.iter().filter(|(n, id)| role(n) == Role::Manager && !control.raft.is_reachable(*id));
-            let down: Vec<&str> = down.map(|(n, _)| n.name()).collect();
+            let down =
+                managers.iter().filter(|(node, id)| role(node) == Role::Manager && !control.raft.is_reachable(*id));
+            let down: Vec<&str> = down.map(|(node, _)| node.name()).collect();
             let hint = match down.as_slice() {
                 [] => "check the disks of the managers whose logs are behind".to_owned(),
                 down => format!("start {} again, or demote the managers that are down first", down.join(", ")),
@@ -188,7 +189,7 @@ async fn check_demotion(control: &Control, state: &State, node: &Node) -> Result
 }
 
 pub(super) fn find(state: &State, reference: &str) -> Result<Arc<Node>, Status> {
-    state.find_node(reference).map_err(|e| errors::find(ObjectKind::Node, reference, &e))
+    state.find_node(reference).map_err(|error| errors::find(ObjectKind::Node, reference, &error))
 }
 
 /// The node, with the information that only the leader or Raft has: who leads, which managers are reachable, whose
@@ -220,7 +221,7 @@ fn show(control: &Control, node: &Node) -> Node {
             status.set_remark(NodeRemark::Conflict);
             status.message = format!("{message}; {hint}");
         }
-        let leader = control.raft.leadership().borrow().leader.as_ref().map(|l| l.id);
+        let leader = control.raft.leadership().borrow().leader.as_ref().map(|leader| leader.id);
         manager.leader = leader == Some(manager.raft_id);
         manager.reachable = control.raft.is_reachable(manager.raft_id);
     }

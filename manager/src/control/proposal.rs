@@ -40,7 +40,7 @@ impl Control {
             store::propose_command(&self.raft, command, DEADLINE).await.map_err(store_error)?
         } else {
             let leader = leadership.leader.ok_or_else(|| Status::unavailable("the managers are electing a leader"))?;
-            let channel = self.leader.to(&leader.address).map_err(|e| Status::unavailable(e.to_string()))?;
+            let channel = self.leader.to(&leader.address).map_err(|error| Status::unavailable(error.to_string()))?;
             let mut client = PeersClient::new(channel);
             let call = client.propose(ProposeRequest { command: Some(command.clone()) });
             let answer = tokio::time::timeout(DEADLINE, call).await;

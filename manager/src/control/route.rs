@@ -72,8 +72,8 @@ impl CallMetadata {
     /// Splits a request into its message and its metadata.
     pub(super) fn of<T>(request: Request<T>) -> Result<(T, Self), Status> {
         let rights = rights(&request)?;
-        let text = |key| request.metadata().get(key).and_then(|v| v.to_str().ok());
-        let hops = text(HOPS_KEY).and_then(|v| v.parse().ok()).unwrap_or(0);
+        let text = |key| request.metadata().get(key).and_then(|value| value.to_str().ok());
+        let hops = text(HOPS_KEY).and_then(|value| value.parse().ok()).unwrap_or(0);
         let call = text(CALL_KEY).map_or_else(skep_proto::id::new, str::to_owned);
         let author = text(AUTHOR).unwrap_or_default().to_owned();
         let audit = request.metadata().get_bin(AUDIT).and_then(|value| AuditEntry::decode(value.to_bytes().ok()?).ok());
@@ -163,11 +163,9 @@ impl<'a> Router<'a> {
             return Ok(Target::Here);
         }
         let Some(leader) = leader else { return Err(self.no_leader()) };
-        let channel = self
-            .control
-            .leader
-            .to(&leader.address)
-            .map_err(|e| Status::unavailable(format!("can't connect to the leader at {}: {e}", leader.address)))?;
+        let channel = self.control.leader.to(&leader.address).map_err(|error| {
+            Status::unavailable(format!("can't connect to the leader at {}: {error}", leader.address))
+        })?;
         Ok(Target::Leader(channel))
     }
 
@@ -233,7 +231,7 @@ impl<'a> Router<'a> {
 
     /// The error if no leader was found in time.
     fn no_leader(&self) -> Status {
-        let last_error = self.last_error.as_ref().filter(|s| !errors::is_leaderless(s));
+        let last_error = self.last_error.as_ref().filter(|status| !errors::is_leaderless(status));
         self.control.leaderless(last_error.map(Status::message))
     }
 }

@@ -210,8 +210,12 @@ pub(super) async fn progress(control: &Control, request: GetRequest) -> Result<S
 /// All services, with the numbers of their tasks.
 pub(super) async fn list(control: &Control, _: ListServicesRequest) -> Result<ListServicesResponse, Status> {
     let view = control.current().await?;
-    let services =
-        view.state.services().filter(|s| !s.removing && !s.is_hidden()).map(|s| count(&view.state, s)).collect();
+    let services = view
+        .state
+        .services()
+        .filter(|service| !service.removing && !service.is_hidden())
+        .map(|service| count(&view.state, service))
+        .collect();
     Ok(ListServicesResponse { services })
 }
 
@@ -221,7 +225,8 @@ fn count(state: &State, service: &Service) -> ServiceView {
 }
 
 fn find(state: &State, reference: &str) -> Result<std::sync::Arc<Service>, Status> {
-    let service = state.find_service(reference).map_err(|e| errors::find(ObjectKind::Service, reference, &e))?;
+    let service =
+        state.find_service(reference).map_err(|error| errors::find(ObjectKind::Service, reference, &error))?;
     if service.removing {
         return Err(Status::not_found(format!("service {reference} not found")));
     }

@@ -13,8 +13,10 @@ use super::{Control, errors};
 /// One task by id, prefix or name.
 pub(super) async fn get(control: &Control, request: GetRequest) -> Result<TaskView, Status> {
     let view = control.current().await?;
-    let task =
-        view.state.find_task(&request.reference).map_err(|e| errors::find(ObjectKind::Task, &request.reference, &e))?;
+    let task = view
+        .state
+        .find_task(&request.reference)
+        .map_err(|error| errors::find(ObjectKind::Task, &request.reference, &error))?;
     Ok(show_whole(&view.state, &task))
 }
 
@@ -76,7 +78,7 @@ fn show(state: &State, task: &Task, service: Option<&Service>, with_spec: bool) 
     TaskView {
         task: Some(shown),
         spec: with_spec.then(|| state.spec_of(task)).flatten().map(|spec| Box::new(Arc::unwrap_or_clone(spec))),
-        service_name: annotations.map(|a| a.name.clone()).unwrap_or_default(),
-        service_labels: annotations.map(|a| a.labels.clone()).unwrap_or_default(),
+        service_name: annotations.map(|annotations| annotations.name.clone()).unwrap_or_default(),
+        service_labels: annotations.map(|annotations| annotations.labels.clone()).unwrap_or_default(),
     }
 }

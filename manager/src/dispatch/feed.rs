@@ -170,7 +170,7 @@ fn offer(subscribers: &mut Vec<Subscriber>, published: &Arc<Published>) {
 }
 
 fn managers(view: &View) -> Arc<[String]> {
-    view.state.managers().filter_map(|n| n.manager.as_ref().map(|m| m.address.clone())).collect()
+    view.state.managers().filter_map(|node| node.manager.as_ref().map(|manager| manager.address.clone())).collect()
 }
 
 #[cfg(test)]
@@ -201,8 +201,9 @@ mod tests {
         steps: &mut mpsc::Receiver<Arc<Published>>,
     ) -> Vec<AssignmentChange> {
         let published = std::iter::from_fn(|| steps.try_recv().ok());
-        let changes =
-            published.map(|p| node.update(&p.view.state, &p.delta, |id, scope| feed.network(&p.view, id, scope)));
+        let changes = published.map(|published| {
+            node.update(&published.view.state, &published.delta, |id, scope| feed.network(&published.view, id, scope))
+        });
         changes.flatten().collect()
     }
 
@@ -210,7 +211,11 @@ mod tests {
     fn in_a_large_cluster_a_change_wakes_only_the_sessions_that_it_affects() {
         let store = Arc::new(Store::default());
         let feed = Feed::new(Arc::clone(&store));
-        apply(&store, 1, (0..100).map(|n| Action::put(Node { id: format!("n{n}"), ..Node::default() })).collect());
+        apply(
+            &store,
+            1,
+            (0..100).map(|number| Action::put(Node { id: format!("n{number}"), ..Node::default() })).collect(),
+        );
         let mut sessions = ["n1", "n2"].map(|node| {
             let generations = Arc::<Mutex<GenerationTracker>>::default();
             let (_, steps) = feed.subscribe(NodeId::new(node), &generations);
@@ -243,7 +248,8 @@ mod tests {
                 assignments.complete(&published.view.state, |id, scope| feed.network(&published.view, id, scope));
             (assignments, steps, complete)
         });
-        let addresses = |change: &AssignmentChange| change.networks.iter().map(|n| n.as_ptr()).collect::<Vec<_>>();
+        let addresses =
+            |change: &AssignmentChange| change.networks.iter().map(|network| network.as_ptr()).collect::<Vec<_>>();
         let complete = sessions.each_ref().map(|(_, _, complete)| addresses(complete));
         assert_eq!((complete[0].len(), complete[2].len()), (1, 0), "only nodes on the network get its description");
         assert_eq!(complete[0], complete[1]);

@@ -191,13 +191,13 @@ async fn send(
     reports: &ReportHandler,
 ) -> Result<u64, Status> {
     let mut leadership = raft.leadership();
-    let known = leadership.wait_for(|l| l.is_self || l.leader.is_some()).await;
+    let known = leadership.wait_for(|leadership| leadership.is_self || leadership.leader.is_some()).await;
     let current = known.map_err(|_| Status::unavailable("this manager is shutting down"))?.clone();
     let request = RelayRequest { beats, ..RelayRequest::default() };
     match current.leader {
         _ if current.is_self => reports.handle(Instant::now(), request).await,
         Some(leader) => {
-            let channel = channel.to(&leader.address).map_err(|e| Status::unavailable(e.to_string()))?;
+            let channel = channel.to(&leader.address).map_err(|error| Status::unavailable(error.to_string()))?;
             let mut client = PeersClient::new(channel);
             tokio::select! {
                 sent = client.relay(Request::new(request)) => sent.map(|answer| answer.into_inner().leadership),
@@ -229,7 +229,8 @@ mod tests {
             (10_000, 0.5, 1099, 4600),
         ] {
             let mut state = State::default();
-            let actions = (0..nodes).map(|n| Action::put(Node { id: format!("n{n}"), ..Node::default() })).collect();
+            let actions =
+                (0..nodes).map(|number| Action::put(Node { id: format!("n{number}"), ..Node::default() })).collect();
             state.apply(1, &Command { actions, best_effort: true, ..Command::default() });
             let next = ms(answered_at) + time_until_next(&state, phase, timer::epoch() + ms(answered_at));
             assert!(next.abs_diff(ms(expected)) < Duration::from_micros(1), "{nodes} {phase} {answered_at}: {next:?}");
@@ -242,7 +243,7 @@ mod tests {
         for node in ["b", "a", "b"] {
             heartbeats.record(NodeId::new(node));
         }
-        let taken: Vec<_> = heartbeats.take().into_iter().map(|b| (b.node_id, b.heard)).collect();
+        let taken: Vec<_> = heartbeats.take().into_iter().map(|beat| (beat.node_id, beat.heard)).collect();
         assert_eq!(taken, [("a".to_owned(), true), ("b".to_owned(), true)]);
         assert_eq!(heartbeats.take(), []);
         assert_eq!(heartbeats.leader_unreachable_for(), None);

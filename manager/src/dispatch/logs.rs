@@ -228,7 +228,7 @@ impl Dispatcher {
         let id = skep_proto::id::new();
         {
             let mut open = self.subscriptions.0.lock();
-            open.retain(|_, s| !s.reader.is_closed());
+            open.retain(|_, subscription| !subscription.reader.is_closed());
             if open.len() >= MAX_OPEN {
                 return Err(Status::resource_exhausted(format!(
                     "this manager already has {MAX_OPEN} open log streams; close some of them"
@@ -281,7 +281,7 @@ impl Dispatcher {
             if Instant::now() > begin_until {
                 self.subscriptions.fail(
                     |this, pending, begun| {
-                        (this == id).then(|| pending.keys().find(|n| !begun.contains(*n)).cloned()).flatten()
+                        (this == id).then(|| pending.keys().find(|node| !begun.contains(*node)).cloned()).flatten()
                     },
                     "the node did not answer within 20 s",
                 );

@@ -165,7 +165,7 @@ impl Dispatcher {
     /// Removes an ended session, unless the node has a newer one.
     fn close(&self, node_id: &NodeId, session: &WorkerSession) {
         let mut sessions = self.sessions.lock();
-        if sessions.get(node_id).is_some_and(|s| s.id == session.id) {
+        if sessions.get(node_id).is_some_and(|current| current.id == session.id) {
             sessions.remove(node_id);
             self.facts.forget(node_id);
             drop(sessions);

@@ -169,8 +169,8 @@ fn request_of(batch: Vec<Item>) -> RelayRequest {
         match item {
             Item::Beat(mut beat) => {
                 let before = beats.get(&beat.node_id);
-                beat.heard |= before.is_some_and(|b| b.heard);
-                beat.left |= before.is_some_and(|b| b.left);
+                beat.heard |= before.is_some_and(|before| before.heard);
+                beat.left |= before.is_some_and(|before| before.left);
                 beats.insert(beat.node_id.clone(), beat);
             }
             Item::Status(report) => request.reports.push(report),
@@ -228,7 +228,7 @@ async fn deliver(
 }
 
 async fn send_to(address: &str, request: &RelayRequest, leader: &LeaderChannel) -> Result<u64, Status> {
-    let channel = leader.to(address).map_err(|e| Status::unavailable(e.to_string()))?;
+    let channel = leader.to(address).map_err(|error| Status::unavailable(error.to_string()))?;
     let call = async { PeersClient::new(channel).relay(Request::new(request.clone())).await };
     let answer = tokio::time::timeout(DEADLINE, call).await;
     let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the leader did not answer")));
@@ -245,7 +245,7 @@ mod tests {
             Item::Beat(NodeBeat { node_id: node.into(), applied_generation: generation, heard: true, left: false })
         };
         let request = request_of(vec![beat("a", 1), beat("b", 1), beat("a", 2)]);
-        let beats: Vec<_> = request.beats.iter().map(|b| (b.node_id.as_str(), b.applied_generation)).collect();
+        let beats: Vec<_> = request.beats.iter().map(|beat| (beat.node_id.as_str(), beat.applied_generation)).collect();
         assert_eq!(beats, [("a", 2), ("b", 1)]);
         let left = NodeBeat { node_id: "a".into(), applied_generation: 2, heard: false, left: true };
         let request = request_of(vec![beat("a", 1), Item::Beat(left.clone()), beat("a", 2)]);

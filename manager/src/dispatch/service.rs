@@ -229,7 +229,7 @@ impl DispatcherService {
         let mut message = message.into_inner();
         let session = this
             .session_of(node_id)
-            .filter(|s| s.id == message.session_id)
+            .filter(|session| session.id == message.session_id)
             .ok_or_else(|| Status::not_found("this session has ended; open a new one"))?;
         let (state, published) = (this.store.view().state, this.feed.index());
         let acknowledged = {

@@ -225,7 +225,7 @@ mod tests {
         };
         let put: Vec<_> = (0..20).map(config).collect();
         let remove = vec![AssignmentKey { kind: 0, id: "removed".into() }];
-        let networks: Vec<bytes::Bytes> = (0..20).map(|n| vec![n; 1000].into()).collect();
+        let networks: Vec<bytes::Bytes> = (0..20).map(|byte| vec![byte; 1000].into()).collect();
         let change = AssignmentChange {
             generation: 9,
             complete: true,

@@ -137,7 +137,7 @@ fn is_demoted(node: &Node) -> bool {
 /// Whether a manager's join was given up, for example because its machine was lost. Otherwise it would be listed for
 /// ever, because only nodes that are no managers are removed when they never connect.
 fn has_failed_to_join(node: &Node, has_vote: impl Fn(u64) -> bool, now: UnixTime) -> bool {
-    let has_connected = node.description.as_ref().is_some_and(|d| !d.data_path_address.is_empty());
+    let has_connected = node.description.as_ref().is_some_and(|description| !description.data_path_address.is_empty());
     let age = now.since(node.meta.map_or(now, |meta| meta.created_at()));
     let raft_id = node.raft_id();
     !has_connected && age > JOIN_TIMEOUT && !raft_id.is_some_and(has_vote)

@@ -336,7 +336,7 @@ impl Manager {
     }
 
     async fn remote_logs(&self, address: &str, request: TaskLogsRequest) -> Result<Batches<log_queue::Item>, Status> {
-        let channel = self.control.dialer.channel(address).map_err(|e| Status::unavailable(e.to_string()))?;
+        let channel = self.control.dialer.channel(address).map_err(|error| Status::unavailable(error.to_string()))?;
         let mut client = PeersClient::new(channel);
         let answer = tokio::time::timeout(FIRST_BATCH_TIMEOUT, client.task_logs(request))
             .await
@@ -404,9 +404,14 @@ mod tests {
 
     /// Each request as text: tasks, `since_ns`, and `tail`.
     fn shown(requests: &[(Vec<OwnedTaskId>, LogOptions)]) -> Vec<String> {
-        let show = |(ids, o): &(Vec<OwnedTaskId>, LogOptions)| {
+        let show = |(ids, options): &(Vec<OwnedTaskId>, LogOptions)| {
             let ids: Vec<&str> = ids.iter().map(|id| id.as_str()).collect();
-            format!("{} {} {}", ids.join(","), o.since_ns, o.tail.map_or("all".to_owned(), |tail| tail.to_string()))
+            format!(
+                "{} {} {}",
+                ids.join(","),
+                options.since_ns,
+                options.tail.map_or("all".to_owned(), |tail| tail.to_string())
+            )
         };
         let mut shown: Vec<String> = requests.iter().map(show).collect();
         shown.sort();

@@ -76,7 +76,7 @@ impl NodeRegistry for ReplicatedRegistry {
             status: Some(NodeStatus {
                 state: NodeState::Unknown.into(),
                 message: "the node has a certificate and is not connected yet".to_owned(),
-                address: new.address.map(|a| a.ip().to_string()).unwrap_or_default(),
+                address: new.address.map(|address| address.ip().to_string()).unwrap_or_default(),
                 ..NodeStatus::default()
             }),
             description: Some(NodeDescription { hostname: new.hostname, ..NodeDescription::default() }),

@@ -47,7 +47,7 @@ impl ReportHandler {
         let leadership = self.liveness.leadership();
         // Record the heartbeats first, because committing log entries may take long.
         self.liveness.record(now, &without_acknowledgements(&request.beats));
-        let only_heartbeats = request.beats.iter().all(|b| b.applied_generation == 0);
+        let only_heartbeats = request.beats.iter().all(|beat| beat.applied_generation == 0);
         if only_heartbeats && request.reports.is_empty() && request.registrations.is_empty() && request.facts.is_empty()
         {
             return Ok(leadership);

@@ -354,7 +354,8 @@ async fn probe_from(channel: Channel, node_id: &NodeId) -> PortAnswer {
 
 /// Opens a TCP connection to a node, and returns it if the node accepts.
 pub(crate) async fn probe(node: &Node) -> (PortAnswer, Option<TcpStream>) {
-    let address = node.description.as_ref().and_then(|d| d.data_path_address.parse::<IpAddr>().ok());
+    let address =
+        node.description.as_ref().and_then(|description| description.data_path_address.parse::<IpAddr>().ok());
     let Some(address) = address else { return (PortAnswer::None, None) };
     match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(SocketAddr::new(address, NODE_PORT))).await {
         Ok(Ok(stream)) => (PortAnswer::Accepted, Some(stream)),
@@ -419,7 +420,8 @@ mod tests {
     #[tokio::test]
     async fn the_probes_of_a_large_cluster_do_not_need_the_runtime_of_raft() {
         let status = Some(NodeStatus { state: NodeState::Ready.into(), ..NodeStatus::default() });
-        let node = |n: usize| Action::put(Node { id: format!("n{n}"), status: status.clone(), ..Node::default() });
+        let node =
+            |number: usize| Action::put(Node { id: format!("n{number}"), status: status.clone(), ..Node::default() });
         let (_dir, manager) =
             crate::testing::start_single_manager((0..=NODES_ON_MAIN_RUNTIME).map(node).collect()).await;
         let answers = || manager.control.liveness.inputs(Instant::now()).answers.len();

@@ -26,8 +26,8 @@ pub(crate) struct CommandContext {
 impl CommandContext {
     /// The metadata of an object after this command. `old`: its metadata before; `None` for a new object.
     pub(crate) fn meta(self, old: Option<&Meta>) -> Option<Meta> {
-        let created_ns = old.map_or(self.at.as_ns(), |m| m.created_ns);
-        let spec_index = old.map_or(0, |m| m.spec_index);
+        let created_ns = old.map_or(self.at.as_ns(), |meta| meta.created_ns);
+        let spec_index = old.map_or(0, |meta| meta.spec_index);
         Some(Meta { version: self.index, created_ns, updated_ns: self.at.as_ns(), spec_index })
     }
 }

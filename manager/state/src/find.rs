@@ -35,8 +35,9 @@ impl State {
         if let Some(node) = self.nodes.get(Id::new(reference)) {
             return Ok(Arc::clone(node));
         }
-        let with_name =
-            self.nodes_named(reference).filter(|n| !reference.is_empty() && n.description().hostname == reference);
+        let with_name = self
+            .nodes_named(reference)
+            .filter(|node| !reference.is_empty() && node.description().hostname == reference);
         let with_prefix = self.nodes_with_prefix(reference).take_while(|_| reference.len() >= MIN_CONFLICTING_NAME);
         let mut named: Vec<_> = with_name.chain(with_prefix).take(MAX_CANDIDATES).collect();
         named.sort_by_key(|node| node.id());
@@ -44,7 +45,7 @@ impl State {
         match named.as_slice() {
             [] => by_prefix(&self.nodes, reference),
             [node] => Ok(Arc::clone(node)),
-            several => Err(FindError::Ambiguous { candidates: several.iter().map(|n| n.id.clone()).collect() }),
+            several => Err(FindError::Ambiguous { candidates: several.iter().map(|node| node.id.clone()).collect() }),
         }
     }
 
@@ -63,7 +64,7 @@ impl State {
         let named = reference
             .rsplit_once('.')
             .and_then(|(_, id)| self.tasks.get(TaskId::new(id)))
-            .filter(|t| t.name == reference);
+            .filter(|task| task.name == reference);
         if let Some(task) = named {
             return Ok(Arc::clone(task));
         }

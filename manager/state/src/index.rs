@@ -186,8 +186,10 @@ impl State {
 
     /// Removes a specification that neither a task nor its service uses.
     fn remove_unused_spec(&mut self, service: &ServiceId, version: u64) {
-        let named =
-            self.services.get(service).is_some_and(|s| s.spec_version == version || s.previous_spec_version == version);
+        let named = self
+            .services
+            .get(service)
+            .is_some_and(|service| service.spec_version == version || service.previous_spec_version == version);
         let key = (service.to_owned(), version);
         if !named && self.specs.get(&key).is_some_and(|shared| shared.tasks == 0) {
             self.specs.remove(&key);
@@ -266,8 +268,8 @@ impl State {
     }
 
     fn update_ingress(&mut self) {
-        let is_ingress = |n: &Network| !n.removing && n.spec().ingress;
-        let ingress = self.networks.iter().find(|(_, n)| is_ingress(n));
+        let is_ingress = |network: &Network| !network.removing && network.spec().ingress;
+        let ingress = self.networks.iter().find(|(_, network)| is_ingress(network));
         self.index.ingress = ingress.map(|(id, _)| id.clone());
     }
 }
@@ -350,7 +352,7 @@ fn follows(old: &Task, new: &Task) -> bool {
 /// The ingress ports of a service: those in its specification, and allocated ones.
 pub(crate) fn ingress_ports(service: &Service) -> impl Iterator<Item = PublishedPort> {
     let (requested, allocated) = (&service.spec().endpoint().ports, &service.endpoint().ports);
-    let mesh = |p: &&PortConfig| p.mode() == PublishMode::Ingress;
+    let mesh = |port: &&PortConfig| port.mode() == PublishMode::Ingress;
     requested.iter().chain(allocated).filter(mesh).filter_map(PortConfig::published)
 }
 
@@ -361,15 +363,17 @@ fn key(network: &NetworkId, address: &str) -> Option<NetworkAddress> {
 pub(crate) fn task_addresses(task: &Task) -> impl Iterator<Item = NetworkAddress> {
     task.networks
         .iter()
-        .filter(|n| !n.inherited)
-        .flat_map(|n| [&n.address, &n.paired_address].map(|address| key(n.network_id(), address)))
+        .filter(|network| !network.inherited)
+        .flat_map(|network| {
+            [&network.address, &network.paired_address].map(|address| key(network.network_id(), address))
+        })
         .flatten()
 }
 
 pub(crate) fn node_addresses(node: &Node) -> impl Iterator<Item = NetworkAddress> {
-    node.attachments.iter().filter_map(|a| key(a.network_id(), &a.address))
+    node.attachments.iter().filter_map(|attachment| key(attachment.network_id(), &attachment.address))
 }
 
 pub(crate) fn service_addresses(service: &Service) -> impl Iterator<Item = NetworkAddress> {
-    service.endpoint().virtual_ips.iter().filter_map(|v| key(v.network_id(), &v.address))
+    service.endpoint().virtual_ips.iter().filter_map(|virtual_ip| key(virtual_ip.network_id(), &virtual_ip.address))
 }

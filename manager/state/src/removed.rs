@@ -123,8 +123,11 @@ mod tests {
     fn removed_nodes_are_bounded() {
         let mut removed = RemovedNodes::default();
         removed.update_settings(&with_life(1));
-        (0..=MAX_NODES).for_each(|n| {
-            removed.add(NodeId::new(&format!("node-{n}")), UnixTime::from_ns(i64::try_from(n).unwrap_or_default()))
+        (0..=MAX_NODES).for_each(|number| {
+            removed.add(
+                NodeId::new(&format!("node-{number}")),
+                UnixTime::from_ns(i64::try_from(number).unwrap_or_default()),
+            )
         });
         assert_eq!(removed.until.len(), MAX_NODES);
         assert!(

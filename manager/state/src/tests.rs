@@ -80,7 +80,7 @@ fn apply(state: &mut State, index: u64, actions: Vec<Action>) -> CommandReply {
 /// The reason for which a single action is refused at index 9.
 fn refused(state: &State, action: Action) -> Option<RefusalReason> {
     let mut state = state.clone();
-    apply(&mut state, 9, vec![action]).refusal.map(|r| r.reason())
+    apply(&mut state, 9, vec![action]).refusal.map(|refusal| refusal.reason())
 }
 
 fn encoded(state: &State) -> Vec<u8> {
@@ -312,7 +312,7 @@ fn references() {
             Action::put(service("abc2", "two", "x")),
         ],
     );
-    let service = |reference: &str| state.find_service(reference).map(|s| s.id.clone());
+    let service = |reference: &str| state.find_service(reference).map(|service| service.id.clone());
     assert_eq!(service("s"), Ok("s".into()), "an id before a name");
     assert_eq!(service("web"), Ok("web".into()));
     assert_eq!(service("two"), Ok("abc2".into()));
@@ -378,8 +378,9 @@ fn a_node_has_a_limited_number_of_attachments() {
 #[test]
 fn damaged_snapshots_are_refused() {
     let bytes = encoded(&base());
-    let decode =
-        |mut bytes: &[u8]| State::decode_snapshot(&mut bytes).map(|(index, _)| index).map_err(|e| e.to_string());
+    let decode = |mut bytes: &[u8]| {
+        State::decode_snapshot(&mut bytes).map(|(index, _)| index).map_err(|error| error.to_string())
+    };
     assert_eq!(decode(&bytes), Ok(7));
     assert!(decode(&[]).is_err());
     assert!(decode(&bytes[1..]).is_err());

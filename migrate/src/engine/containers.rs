@@ -122,7 +122,8 @@ impl Engine {
 /// Replaces the ids of other containers by their names, because the new containers have other ids. Containers that need
 /// others come last.
 fn use_names(containers: &mut [Container]) {
-    let names: BTreeMap<String, String> = containers.iter().map(|c| (c.id.clone(), c.name.clone())).collect();
+    let names: BTreeMap<String, String> =
+        containers.iter().map(|container| (container.id.clone(), container.name.clone())).collect();
     let renamed = |value: &str, prefix: &str| Some(format!("{prefix}{}", names.get(value.strip_prefix(prefix)?)?));
     let needs_others = |container: &mut Container| {
         let Some(host) = container.request.get_mut("HostConfig").and_then(Value::as_object_mut) else { return false };

@@ -137,7 +137,10 @@ mod tests {
         );
 
         let containers = sample().containers().unwrap();
-        let found: Vec<_> = containers.iter().map(|c| (c.name.as_str(), c.is_started, c.is_task)).collect();
+        let found: Vec<_> = containers
+            .iter()
+            .map(|container| (container.name.as_str(), container.is_started, container.is_task))
+            .collect();
         assert_eq!(found, [("solo", true, false), ("stopped", false, false)]);
         let request = &containers[0].request;
         assert_eq!(request["HostConfig"]["PortBindings"]["80/tcp"][0]["HostPort"], "9090");

@@ -168,7 +168,8 @@ fn container_spec(spec: &ContainerSpec) -> Value {
         file.map(|file| json!({ "Name": file.name, "UID": file.uid, "GID": file.gid, "Mode": file.mode }))
     };
     let secrets = spec.secrets.iter();
-    let secrets = secrets.map(|s| json!({ "SecretID": s.id, "SecretName": s.name, "File": file(s.file.as_ref()) }));
+    let secrets = secrets
+        .map(|secret| json!({ "SecretID": secret.id, "SecretName": secret.name, "File": file(secret.file.as_ref()) }));
     let configs = spec.configs.iter().map(|config| {
         json!({
             "ConfigID": config.id, "ConfigName": config.name, "File": file(config.file.as_ref()),

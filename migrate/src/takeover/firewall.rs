@@ -103,7 +103,7 @@ fn is_docker_rule(rule: &str, chains: &[&str], bridges: &[String], subnets: &[ip
     let words: Vec<&str> = rule.split(' ').collect();
     let after = |option: &str| words.iter().skip_while(|word| **word != option).nth(1).copied();
     let names_bridge =
-        ["-i", "-o"].iter().filter_map(|option| after(option)).any(|link| bridges.iter().any(|b| b == link));
+        ["-i", "-o"].iter().filter_map(|option| after(option)).any(|link| bridges.iter().any(|bridge| bridge == link));
     // A container that calls its own published port.
     let is_loop = after("-j") == Some("MASQUERADE")
         && after("-s").is_some_and(|source| {

@@ -157,14 +157,14 @@ pub struct Socket {
 impl Socket {
     /// Opens a socket in `namespace`.
     pub fn open(namespace: &Namespace) -> Result<Self> {
-        let netlink = netlink::Socket::open(namespace).map_err(|e| Error::from_netlink("open a socket", e))?;
+        let netlink = netlink::Socket::open(namespace).map_err(|error| Error::from_netlink("open a socket", error))?;
         Ok(Self { netlink })
     }
 
     /// The entries that match, at most `limit`.
     pub fn list(&mut self, filter: &Filter, limit: usize) -> Result<Vec<Entry>> {
         filter.check()?;
-        self.find(filter, limit, |e| filter.matches(e))
+        self.find(filter, limit, |entry| filter.matches(entry))
     }
 
     /// The entries that match `filter` and for which `keep` returns true.
@@ -194,7 +194,7 @@ impl Socket {
         w.finish();
         let mut count = None;
         let each = |_, attributes: Attributes<'_>| count = attributes.get_be32(ENTRIES);
-        self.netlink.query(w.bytes(), false, each).map_err(|e| Error::from_netlink("count entries", e))?;
+        self.netlink.query(w.bytes(), false, each).map_err(|error| Error::from_netlink("count entries", error))?;
         // Assume entries if the kernel does not return the number.
         Ok(count.unwrap_or(u32::MAX))
     }
@@ -207,7 +207,7 @@ impl Socket {
         if self.count()? == 0 {
             return Ok(Deleted { count: 0, more: false });
         }
-        let found = self.find(shared, limit.saturating_add(1), |e| shared.matches(e) && any(e))?;
+        let found = self.find(shared, limit.saturating_add(1), |entry| shared.matches(entry) && any(entry))?;
         self.delete_found(&found, limit)
     }
 
@@ -240,13 +240,13 @@ impl Socket {
         w.finish();
         let mut found = Vec::new();
         let each = |_, attributes: Attributes<'_>| {
-            if let Some(entry) = read_entry(attributes).filter(|e| keep(e))
+            if let Some(entry) = read_entry(attributes).filter(|entry| keep(entry))
                 && found.len() < limit
             {
                 found.push(entry);
             }
         };
-        self.netlink.query(w.bytes(), true, each).map_err(|e| Error::from_netlink("list entries", e))?;
+        self.netlink.query(w.bytes(), true, each).map_err(|error| Error::from_netlink("list entries", error))?;
         Ok(found)
     }
 
@@ -265,7 +265,7 @@ impl Socket {
             w.finish();
         }
         let what = "delete entries";
-        self.netlink.send(w.bytes()).map_err(|e| Error::from_netlink(what, e))?;
+        self.netlink.send(w.bytes()).map_err(|error| Error::from_netlink(what, error))?;
         let (mut count, mut refused) = (0, None);
         let complete = self.netlink.collect(|answer| {
             let ReplyMessage::Outcome(sequence, outcome) = answer else {
@@ -279,7 +279,7 @@ impl Socket {
             }
             sequence == last
         });
-        match (refused, complete.map_err(|e| Error::from_netlink(what, e))?) {
+        match (refused, complete.map_err(|error| Error::from_netlink(what, error))?) {
             (Some(errno), _) => Err(Error::Refused { what, errno }),
             (None, false) => Err(Error::NoAnswer(what)),
             (None, true) => Ok(count),
@@ -312,10 +312,10 @@ impl Tuple {
     }
 
     fn matches(&self, flow: &Flow) -> bool {
-        self.source.is_none_or(|a| a == flow.source.ip())
-            && self.destination.is_none_or(|a| a == flow.destination.ip())
-            && self.source_port.is_none_or(|p| p == flow.source.port())
-            && self.destination_port.is_none_or(|p| p == flow.destination.port())
+        self.source.is_none_or(|address| address == flow.source.ip())
+            && self.destination.is_none_or(|address| address == flow.destination.ip())
+            && self.source_port.is_none_or(|port| port == flow.source.port())
+            && self.destination_port.is_none_or(|port| port == flow.destination.port())
     }
 
     /// The `CTA_FILTER_F_*` flags of the conditions.
@@ -345,7 +345,7 @@ impl Filter {
 
     fn check(&self) -> Result<()> {
         let addresses = [self.original.source, self.original.destination, self.reply.source, self.reply.destination];
-        if addresses.iter().flatten().any(|a| a.is_ipv6() != self.v6) {
+        if addresses.iter().flatten().any(|address| address.is_ipv6() != self.v6) {
             return Err(Error::BadFilter("an address has another family than the filter"));
         }
         let ports = [
@@ -363,7 +363,7 @@ impl Filter {
     /// Whether the entry matches all conditions.
     #[must_use]
     pub fn matches(&self, entry: &Entry) -> bool {
-        self.protocol.is_none_or(|p| p == entry.protocol)
+        self.protocol.is_none_or(|protocol| protocol == entry.protocol)
             && self.original.matches(&entry.original)
             && self.reply.matches(&entry.reply)
     }
@@ -373,9 +373,9 @@ impl Filter {
         // direction.
         let original = self.original.flags(self.protocol);
         let reply = if self.reply.is_empty() { 0 } else { self.reply.flags(self.protocol) };
-        w.nest(FILTER, |w| {
-            w.attribute(FILTER_ORIGINAL, &original.to_ne_bytes());
-            w.attribute(FILTER_REPLY, &reply.to_ne_bytes());
+        w.nest(FILTER, |writer| {
+            writer.attribute(FILTER_ORIGINAL, &original.to_ne_bytes());
+            writer.attribute(FILTER_REPLY, &reply.to_ne_bytes());
         });
         if original != 0 {
             write_tuple(w, TUPLE_ORIGINAL, &self.original, self.protocol);
@@ -387,24 +387,24 @@ impl Filter {
 }
 
 fn write_tuple(w: &mut Writer, kind: u16, tuple: &Tuple, protocol: Option<u8>) {
-    w.nest(kind, |w| {
-        w.nest(TUPLE_IP, |w| {
+    w.nest(kind, |writer| {
+        writer.nest(TUPLE_IP, |writer| {
             for (address, v4, v6) in [(tuple.source, IP_V4_SRC, IP_V6_SRC), (tuple.destination, IP_V4_DST, IP_V6_DST)] {
                 match address {
-                    Some(IpAddr::V4(a)) => w.attribute(v4, &a.octets()),
-                    Some(IpAddr::V6(a)) => w.attribute(v6, &a.octets()),
+                    Some(IpAddr::V4(a)) => writer.attribute(v4, &a.octets()),
+                    Some(IpAddr::V6(a)) => writer.attribute(v6, &a.octets()),
                     None => {}
                 }
             }
         });
         let Some(protocol) = protocol else { return };
-        w.nest(TUPLE_PROTO, |w| {
-            w.attribute(PROTO_NUM, &[protocol]);
+        writer.nest(TUPLE_PROTO, |writer| {
+            writer.attribute(PROTO_NUM, &[protocol]);
             if let Some(port) = tuple.source_port {
-                w.be16(PROTO_SRC, port);
+                writer.be16(PROTO_SRC, port);
             }
             if let Some(port) = tuple.destination_port {
-                w.be16(PROTO_DST, port);
+                writer.be16(PROTO_DST, port);
             }
         });
     });
@@ -426,8 +426,15 @@ fn read_entry(attributes: Attributes<'_>) -> Option<Entry> {
 fn read_flow(tuple: Attributes<'_>) -> Option<Flow> {
     let (ip, proto) = (tuple.inside(TUPLE_IP), tuple.inside(TUPLE_PROTO));
     let address = |v4, v6| {
-        let short = ip.get(v4).and_then(|b| <[u8; 4]>::try_from(b).ok()).map(|b| IpAddr::V4(Ipv4Addr::from(b)));
-        short.or_else(|| ip.get(v6).and_then(|b| <[u8; 16]>::try_from(b).ok()).map(|b| IpAddr::V6(Ipv6Addr::from(b))))
+        let short = ip
+            .get(v4)
+            .and_then(|bytes| <[u8; 4]>::try_from(bytes).ok())
+            .map(|octets| IpAddr::V4(Ipv4Addr::from(octets)));
+        short.or_else(|| {
+            ip.get(v6)
+                .and_then(|bytes| <[u8; 16]>::try_from(bytes).ok())
+                .map(|octets| IpAddr::V6(Ipv6Addr::from(octets)))
+        })
     };
     let source = SocketAddr::new(address(IP_V4_SRC, IP_V6_SRC)?, proto.get_be16(PROTO_SRC).unwrap_or(0));
     let destination = SocketAddr::new(address(IP_V4_DST, IP_V6_DST)?, proto.get_be16(PROTO_DST).unwrap_or(0));
@@ -440,7 +447,7 @@ mod tests {
     use super::*;
 
     fn entry() -> Entry {
-        let at = |s: &str| s.parse::<SocketAddr>().unwrap();
+        let at = |text: &str| text.parse::<SocketAddr>().unwrap();
         Entry {
             protocol: 17,
             original: Flow { source: at("10.99.0.9:5000"), destination: at("10.99.0.1:8080") },

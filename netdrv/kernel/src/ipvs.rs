@@ -124,7 +124,7 @@ impl Socket {
     /// The kernel refuses the request.
     pub fn keep_idle_connections(&mut self, time: Duration) -> Result<()> {
         let seconds = u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
-        self.ask("set the TCP timeout", SET_TIMEOUTS, |w| w.attribute(TCP_TIMEOUT, &seconds.to_ne_bytes()))
+        self.ask("set the TCP timeout", SET_TIMEOUTS, |writer| writer.attribute(TCP_TIMEOUT, &seconds.to_ne_bytes()))
     }
 
     /// All virtual services that are selected by a mark.
@@ -158,20 +158,21 @@ impl Socket {
         wanted: Option<&Destinations>,
     ) -> Result<()> {
         let Some(wanted) = wanted else {
-            let removed = self.ask("remove a virtual service", DELETE_SERVICE, |w| write_service(w, service, false));
+            let removed =
+                self.ask("remove a virtual service", DELETE_SERVICE, |writer| write_service(writer, service, false));
             return ignore(removed, &[Errno::SRCH, Errno::NOENT]);
         };
         let nothing = Destinations::new();
         if held.is_none() {
-            let added = self.ask("add a virtual service", NEW_SERVICE, |w| write_service(w, service, true));
+            let added = self.ask("add a virtual service", NEW_SERVICE, |writer| write_service(writer, service, true));
             ignore(added, &[Errno::EXIST])?;
         }
         let held = held.unwrap_or(&nothing);
         for (address, weight) in wanted.iter().filter(|(address, weight)| held.get(*address) != Some(*weight)) {
             let mut put = |what, request| {
-                self.ask(what, request, |w| {
-                    write_service(w, service, false);
-                    write_destination(w, *address, Some(*weight));
+                self.ask(what, request, |writer| {
+                    write_service(writer, service, false);
+                    write_destination(writer, *address, Some(*weight));
                 })
             };
             match put("add a destination", NEW_DESTINATION) {
@@ -180,9 +181,9 @@ impl Socket {
             }
         }
         for address in held.keys().filter(|address| !wanted.contains_key(*address)) {
-            let removed = self.ask("remove a destination", DELETE_DESTINATION, |w| {
-                write_service(w, service, false);
-                write_destination(w, *address, None);
+            let removed = self.ask("remove a destination", DELETE_DESTINATION, |writer| {
+                write_service(writer, service, false);
+                write_destination(writer, *address, None);
             });
             ignore(removed, &[Errno::SRCH, Errno::NOENT])?;
         }
@@ -224,29 +225,29 @@ const INET: u16 = 2;
 const INET6: u16 = 10;
 
 fn write_service(w: &mut Writer, service: VirtualService, whole: bool) {
-    w.nest(SERVICE, |w| {
-        w.attribute(SERVICE_FAMILY, &if service.v6 { INET6 } else { INET }.to_ne_bytes());
-        w.attribute(SERVICE_MARK, &service.mark.to_ne_bytes());
+    w.nest(SERVICE, |writer| {
+        writer.attribute(SERVICE_FAMILY, &if service.v6 { INET6 } else { INET }.to_ne_bytes());
+        writer.attribute(SERVICE_MARK, &service.mark.to_ne_bytes());
         if whole {
-            w.text(SERVICE_SCHEDULER, SCHEDULER);
+            writer.text(SERVICE_SCHEDULER, SCHEDULER);
             // Flags (none set), and the mask of flags to change (all).
-            w.attribute(SERVICE_FLAGS, &[[0; 4], [0xff; 4]].concat());
-            w.attribute(SERVICE_TIMEOUT, &0_u32.to_ne_bytes());
+            writer.attribute(SERVICE_FLAGS, &[[0; 4], [0xff; 4]].concat());
+            writer.attribute(SERVICE_TIMEOUT, &0_u32.to_ne_bytes());
             // Netmask for persistence: one client. For IPv6, this is a prefix length.
-            w.attribute(SERVICE_NETMASK, &if service.v6 { 128_u32 } else { u32::MAX }.to_ne_bytes());
+            writer.attribute(SERVICE_NETMASK, &if service.v6 { 128_u32 } else { u32::MAX }.to_ne_bytes());
         }
     });
 }
 
 fn write_destination(w: &mut Writer, to: SocketAddr, weight: Option<u32>) {
-    w.nest(DESTINATION, |w| {
+    w.nest(DESTINATION, |writer| {
         let mut address = [0; 16];
         match to.ip() {
             IpAddr::V4(v4) => address[..4].copy_from_slice(&v4.octets()),
             IpAddr::V6(v6) => address = v6.octets(),
         }
-        w.attribute(DESTINATION_ADDRESS, &address);
-        w.be16(DESTINATION_PORT, to.port());
+        writer.attribute(DESTINATION_ADDRESS, &address);
+        writer.be16(DESTINATION_PORT, to.port());
         if let Some(weight) = weight {
             for (kind, value) in [
                 (DESTINATION_METHOD, TRANSLATED),
@@ -254,7 +255,7 @@ fn write_destination(w: &mut Writer, to: SocketAddr, weight: Option<u32>) {
                 (DESTINATION_UPPER_THRESHOLD, 0),
                 (DESTINATION_LOWER_THRESHOLD, 0),
             ] {
-                w.attribute(kind, &value.to_ne_bytes());
+                writer.attribute(kind, &value.to_ne_bytes());
             }
         }
     });

@@ -199,7 +199,7 @@ impl<'a> Attributes<'a> {
 }
 
 pub(crate) fn text_of(bytes: &[u8]) -> String {
-    let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
+    let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
     String::from_utf8_lossy(bytes.get(..end).unwrap_or_default()).into_owned()
 }
 
@@ -260,7 +260,7 @@ impl Socket {
             Ok(socket)
         };
         let socket =
-            open().map_err(|e: std::io::Error| Error::Socket(Errno::from_io_error(&e).unwrap_or(Errno::IO)))?;
+            open().map_err(|error: std::io::Error| Error::Socket(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
         set_socket_timeout(&socket, Timeout::Recv, Some(DEADLINE)).map_err(Error::Socket)?;
         set_socket_timeout(&socket, Timeout::Send, Some(DEADLINE)).map_err(Error::Socket)?;
         let buffer = vec![0; RECEIVE_BUFFER].into_boxed_slice();
@@ -386,8 +386,10 @@ pub(crate) fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 fn parse(message: &[u8]) -> Result<Option<ReplyMessage<'_>>, Error> {
-    let short = |at: usize| message.get(at..at + 2).and_then(|b| b.try_into().ok()).map_or(0, u16::from_ne_bytes);
-    let long = |at: usize| message.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_ne_bytes);
+    let short =
+        |at: usize| message.get(at..at + 2).and_then(|bytes| bytes.try_into().ok()).map_or(0, u16::from_ne_bytes);
+    let long =
+        |at: usize| message.get(at..at + 4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_ne_bytes);
     let (kind, flags) = (short(4), short(6));
     if flags & F_DUMP_INTERRUPTED != 0 {
         return Err(Error::Interrupted);
@@ -409,7 +411,7 @@ fn parse(message: &[u8]) -> Result<Option<ReplyMessage<'_>>, Error> {
             let words = request.saturating_add(repeated.next_multiple_of(4));
             let words = if flags & F_ACK_TLVS != 0 { message.get(words..).unwrap_or_default() } else { &[] };
             let text = Attributes(words).get_text(ERROR_TEXT);
-            Some(ReplyMessage::Outcome(long(request + 8), errno(MESSAGE_HEADER).map(|e| (e, text))))
+            Some(ReplyMessage::Outcome(long(request + 8), errno(MESSAGE_HEADER).map(|code| (code, text))))
         }
         TYPE_DONE => Some(ReplyMessage::Done(errno(MESSAGE_HEADER))),
         _ => {
@@ -429,9 +431,9 @@ mod tests {
         let mut w = Writer::default();
         w.start(0x0a06, F_REQUEST, 7, 2, 0);
         w.text(1, "skep");
-        w.nest(2, |w| {
-            w.be32(1, 5);
-            w.attribute(2, &[1, 2, 3]);
+        w.nest(2, |writer| {
+            writer.be32(1, 5);
+            writer.attribute(2, &[1, 2, 3]);
         });
         w.finish();
         assert_eq!(w.len() % 4, 0);
@@ -457,7 +459,7 @@ mod tests {
     #[test]
     fn an_attribute_above_64_kib_is_detected() {
         let mut w = Writer::default();
-        w.nest(1, |w| (0..5).for_each(|_| w.attribute(2, &[0; 16_000])));
+        w.nest(1, |writer| (0..5).for_each(|_| writer.attribute(2, &[0; 16_000])));
         assert!(w.overflowed());
     }
 }

@@ -190,7 +190,8 @@ impl Namespace {
         self.run(|| {
             for (key, value) in settings {
                 let path = sysctl_path(key)?;
-                let written = OpenOptions::new().write(true).open(path).and_then(|mut f| f.write_all(value.as_bytes()));
+                let written =
+                    OpenOptions::new().write(true).open(path).and_then(|mut file| file.write_all(value.as_bytes()));
                 written.map_err(|source| Error::Sysctl { key: (*key).to_owned(), source })?;
             }
             Ok(())
@@ -202,7 +203,7 @@ impl Namespace {
         let path = sysctl_path(key)?;
         self.run(|| {
             let mut text = String::new();
-            let read = File::open(path).and_then(|f| f.take(4096).read_to_string(&mut text));
+            let read = File::open(path).and_then(|file| file.take(4096).read_to_string(&mut text));
             read.map_err(|source| Error::Sysctl { key: key.to_owned(), source })?;
             Ok(text.trim_end().to_owned())
         })?
@@ -308,7 +309,7 @@ pub fn list(dir: &Path) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in entries {
         let entry = entry.map_err(os(format!("list {}", dir.display())))?;
-        let is_file = entry.file_type().is_ok_and(|t| t.is_file());
+        let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
         if let (true, Ok(name)) = (is_file, entry.file_name().into_string()) {
             names.push(name);
         }
@@ -318,13 +319,13 @@ pub fn list(dir: &Path) -> Result<Vec<String>> {
 }
 
 fn is_empty_file(path: &Path) -> bool {
-    fs::symlink_metadata(path).is_ok_and(|m| m.is_file() && m.len() == 0)
+    fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0)
 }
 
 /// The file of a kernel parameter. Fails if the parameter does not belong to a network namespace.
 fn sysctl_path(key: &str) -> Result<PathBuf> {
     let relative = Path::new(key);
-    let plain = relative.components().all(|c| matches!(c, Component::Normal(_)));
+    let plain = relative.components().all(|component| matches!(component, Component::Normal(_)));
     if !plain || !relative.starts_with("net") {
         return Err(Error::BadSysctl(key.to_owned()));
     }

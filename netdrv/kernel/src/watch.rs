@@ -197,8 +197,8 @@ fn is_relevant(datagram: &[u8]) -> bool {
     let mut rest = datagram;
     loop {
         // Check the header also if only a part of the message was read.
-        let kind = rest.get(4..6).and_then(|b| b.try_into().ok()).map_or(0, u16::from_ne_bytes);
-        let flags = rest.get(24..28).and_then(|b| b.try_into().ok()).map_or(UP, u32::from_ne_bytes);
+        let kind = rest.get(4..6).and_then(|bytes| bytes.try_into().ok()).map_or(0, u16::from_ne_bytes);
+        let flags = rest.get(24..28).and_then(|bytes| bytes.try_into().ok()).map_or(UP, u32::from_ne_bytes);
         // Message types of netfilter have the subsystem in their upper byte. All changes of rulesets are relevant.
         if kind >= 0x100 || REMOVALS.contains(&kind) || (kind == NEW_LINK && flags & UP == 0) {
             return true;

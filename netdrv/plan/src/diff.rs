@@ -135,10 +135,13 @@ pub fn diff(
     config: &Config,
 ) -> Vec<Step> {
     let unchanged = |namespace: &NamespaceId, planned: &PlannedNamespace| {
-        observed.get(namespace).is_some_and(|s| Arc::ptr_eq(s, planned.image()))
+        observed.get(namespace).is_some_and(|state| Arc::ptr_eq(state, planned.image()))
     };
-    let open: BTreeSet<&NamespaceId> =
-        wanted.iter().filter(|(p, w)| !unchanged(p, w)).map(|(namespace, _)| namespace).collect();
+    let open: BTreeSet<&NamespaceId> = wanted
+        .iter()
+        .filter(|(namespace, wanted)| !unchanged(namespace, wanted))
+        .map(|(namespace, _)| namespace)
+        .collect();
     let new_links = links_to_create(observed, wanted, &open);
     let (nothing, no_links) = (ObservedState::default(), BTreeSet::new());
     let mut steps = Vec::new();
@@ -174,7 +177,7 @@ fn links_to_create(
     wanted: &BTreeMap<NamespaceId, PlannedNamespace>,
     open: &BTreeSet<&NamespaceId>,
 ) -> BTreeMap<NamespaceId, BTreeSet<String>> {
-    let found = |namespace: &NamespaceId, name: &str| observed.get(namespace).and_then(|s| s.links.get(name));
+    let found = |namespace: &NamespaceId, name: &str| observed.get(namespace).and_then(|state| state.links.get(name));
     let mut new_links: BTreeMap<NamespaceId, BTreeSet<String>> = BTreeMap::new();
     for (namespace, planned) in wanted {
         let here = open.contains(namespace);
@@ -187,7 +190,7 @@ fn links_to_create(
                 _ if !here => continue,
                 _ => {}
             }
-            let kept = found(namespace, name).is_some_and(|l| l.kind == link.kind.observed());
+            let kept = found(namespace, name).is_some_and(|found| found.kind == link.kind.observed());
             match &link.kind {
                 LinkKind::End | LinkKind::Existing => {}
                 LinkKind::Veth { peer } if !kept || found(&peer.namespace, &peer.name).is_none() => {
@@ -327,22 +330,22 @@ impl NamespaceDiff<'_> {
         let created_here = found.is_none() && (link.kind != LinkKind::End || self.new_links.contains(name));
         let name = || name.to_owned();
         // The MTU of an existing bridge is not changed.
-        if !created_here && link.kind != LinkKind::Existing && found.is_none_or(|f| f.mtu != link.mtu) {
+        if !created_here && link.kind != LinkKind::Existing && found.is_none_or(|found| found.mtu != link.mtu) {
             self.push(Phase::LinkState, Op::SetMtu { name: name(), mtu: link.mtu });
         }
-        if let Some(mac) = link.mac.filter(|mac| !created_here && found.is_none_or(|f| f.mac != Some(*mac))) {
+        if let Some(mac) = link.mac.filter(|mac| !created_here && found.is_none_or(|found| found.mac != Some(*mac))) {
             self.push(Phase::LinkState, Op::SetMac { name: name(), mac });
         }
-        let new_master = found.map_or(link.master.is_some(), |f| f.master != link.master);
+        let new_master = found.map_or(link.master.is_some(), |found| found.master != link.master);
         if new_master {
             self.push(Phase::LinkState, Op::SetMaster { name: name(), master: link.master.clone() });
         }
         // The kernel resets the flags when a link becomes a port of another bridge.
-        let flags = found.filter(|_| !new_master).map(|f| f.port).unwrap_or_default();
+        let flags = found.filter(|_| !new_master).map(|found| found.port).unwrap_or_default();
         if link.master.is_some() && flags != link.port {
             self.push(Phase::LinkState, Op::SetPort { name: name(), flags: link.port });
         }
-        if found.is_none_or(|f| !f.up) {
+        if found.is_none_or(|found| !found.up) {
             self.push(Phase::LinkState, Op::SetUp { name: name() });
         }
     }
@@ -415,10 +418,11 @@ impl NamespaceDiff<'_> {
         let mut ops = Vec::new();
         for (id, table) in wanted.tables.iter().filter(|_| !self.new_links.is_empty()) {
             for (name, chain) in table.chains.iter() {
-                let device = chain.base.as_ref().and_then(|b| b.hook.device());
+                let device = chain.base.as_ref().and_then(|base| base.hook.device());
                 // An outdated table is replaced in any case.
-                let found = tables.get_mut(id).filter(|t| !t.outdated).and_then(|t| t.chains.get_mut(name));
-                if let Some(tags) = found.filter(|_| device.is_some_and(|d| self.new_links.contains(d))) {
+                let found =
+                    tables.get_mut(id).filter(|table| !table.outdated).and_then(|table| table.chains.get_mut(name));
+                if let Some(tags) = found.filter(|_| device.is_some_and(|device| self.new_links.contains(device))) {
                     *tags = vec![String::new()];
                     ops.push(NftOp::AddChain { table: id.clone(), chain: name.clone(), base: chain.base.clone() });
                 }

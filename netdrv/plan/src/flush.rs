@@ -65,7 +65,7 @@ pub fn flushes(before: &Slots, after: &Slots, steps: &[Step], networks: &BTreeMa
             DiffItem::Update { old: (_, held), new: (_, kept) } => (held, kept.as_slice()),
             DiffItem::Remove(_, held) => (held, [].as_slice()),
         };
-        for backend in held.iter().filter(|b| !kept.contains(b)) {
+        for backend in held.iter().filter(|backend| !kept.contains(backend)) {
             found.extend(connections.flushes(Protocol::Udp, Some(backend.address)));
             for protocol in [Protocol::Tcp, Protocol::Sctp] {
                 let unanswered = connections.flushes(protocol, Some(backend.address));
@@ -136,8 +136,8 @@ fn host_ports(op: &NftOp) -> Vec<Flush> {
         _ => return Vec::new(),
     };
     let address = |bytes: &[u8]| match family {
-        Family::Ip6 => bytes.first_chunk::<16>().map(|a| IpAddr::V6(Ipv6Addr::from(*a))),
-        _ => bytes.first_chunk::<4>().map(|a| IpAddr::V4(Ipv4Addr::from(*a))),
+        Family::Ip6 => bytes.first_chunk::<16>().map(|octets| IpAddr::V6(Ipv6Addr::from(*octets))),
+        _ => bytes.first_chunk::<4>().map(|octets| IpAddr::V4(Ipv4Addr::from(*octets))),
     };
     let udp = Protocol::Udp.number();
     let flush = |(key, value): &Element| {

@@ -173,10 +173,10 @@ impl Entries {
         let mut entries = Self::new(&service.name, zone);
         let Some(on) = service.networks.get(network) else { return entries };
         let at = |ready_only: bool| {
-            let listed = service.endpoints.iter().filter(move |e| e.ready || !ready_only);
-            listed.filter_map(|e| e.addresses.get(network).map(|a| (e, *a)))
+            let listed = service.endpoints.iter().filter(move |endpoint| endpoint.ready || !ready_only);
+            listed.filter_map(|endpoint| endpoint.addresses.get(network).map(|address| (endpoint, *address)))
         };
-        let ready: Vec<_> = at(true).map(|(_, a)| a).collect();
+        let ready: Vec<_> = at(true).map(|(_, addresses)| addresses).collect();
         let service_addresses = on.vip.map_or_else(|| ready.clone(), |vip| vec![vip]);
         for name in on.aliases.iter().chain([&service.name]) {
             entries.add(name, service_addresses.iter().copied());
@@ -220,10 +220,13 @@ impl Zone {
         for address in old.reverse.keys().filter(|address| !new.reverse.contains_key(*address)) {
             remove_owner(&mut self.reverse, address, owner);
         }
-        for (name, record) in new.forward.into_iter().filter(|(name, a)| old.forward.get(name) != Some(a)) {
+        for (name, record) in
+            new.forward.into_iter().filter(|(name, addresses)| old.forward.get(name) != Some(addresses))
+        {
             self.forward.entry(name).or_default().insert(owner.clone(), record);
         }
-        for (address, name) in new.reverse.into_iter().filter(|(address, n)| old.reverse.get(address) != Some(n)) {
+        for (address, name) in new.reverse.into_iter().filter(|(address, name)| old.reverse.get(address) != Some(name))
+        {
             self.reverse.entry(address).or_default().insert(owner.clone(), name);
         }
     }
@@ -266,8 +269,10 @@ fn choose<'a>(scope: &Scope, candidates: impl Iterator<Item = (&'a Zone, &'a str
     let found = candidates.filter_map(|(zone, name)| {
         let records = zone.forward.get(name)?.values();
         let service = name.strip_prefix(TASKS).unwrap_or(name);
-        let own: Vec<&NameRecord> = records.clone().filter(|r| scope.in_stack(&r.service) == Some(service)).collect();
-        let members: Vec<&NameRecord> = records.clone().filter(|r| scope.in_stack(&r.service).is_some()).collect();
+        let own: Vec<&NameRecord> =
+            records.clone().filter(|record| scope.in_stack(&record.service) == Some(service)).collect();
+        let members: Vec<&NameRecord> =
+            records.clone().filter(|record| scope.in_stack(&record.service).is_some()).collect();
         let order = (own.is_empty(), scope.in_stack(&zone.network).is_none(), members.is_empty(), &zone.rank);
         Some((order, [own, members].into_iter().find(|some| !some.is_empty()).unwrap_or_else(|| records.collect())))
     });
@@ -281,9 +286,9 @@ impl NameTable {
     pub fn new(desired: &Desired) -> Self {
         let networks = || desired.networks.values();
         let mut table = Self::without_names(
-            networks().filter_map(|n| n.overlay()),
-            networks().filter_map(|n| n.bridge()),
-            networks().filter_map(|n| n.direct()),
+            networks().filter_map(|network| network.overlay()),
+            networks().filter_map(|network| network.bridge()),
+            networks().filter_map(|network| network.direct()),
         );
         desired.services.values().for_each(|service| table.change_service(None, Some(service)));
         desired.attachments.iter().for_each(|(id, sandbox)| table.change_sandbox(id, None, Some(sandbox)));
@@ -302,20 +307,25 @@ impl NameTable {
             let rank = Rank { local, internal, single_family, name: name.clone() };
             (id.clone(), Arc::new(Zone { rank, network: name.to_ascii_lowercase(), ipv6, ..Zone::default() }))
         };
-        let overlays = overlays.filter(|n| !n.ingress).map(|n| zone(&n.id, &n.name, false, n.internal, n.ipv6.clone()));
-        let bridges = bridges.filter(|n| n.names).map(|n| zone(&n.id, &n.name, true, n.internal, n.ipv6.clone()));
-        let directs = directs.map(|n| zone(&n.id, &n.name, true, n.internal, n.ipv6.clone()));
+        let overlays = overlays
+            .filter(|overlay| !overlay.ingress)
+            .map(|overlay| zone(&overlay.id, &overlay.name, false, overlay.internal, overlay.ipv6.clone()));
+        let bridges = bridges
+            .filter(|bridge| bridge.names)
+            .map(|bridge| zone(&bridge.id, &bridge.name, true, bridge.internal, bridge.ipv6.clone()));
+        let directs = directs.map(|direct| zone(&direct.id, &direct.name, true, direct.internal, direct.ipv6.clone()));
         Self { zones: overlays.chain(bridges).chain(directs).collect() }
     }
 
     /// Replaces the names of a service.
     pub(crate) fn change_service(&mut self, old: Option<&Service>, new: Option<&Service>) {
-        let Some(id) = new.or(old).map(|s| s.id.clone()) else { return };
-        let networks: BTreeSet<_> = old.into_iter().chain(new).flat_map(|s| s.networks.keys()).collect();
+        let Some(id) = new.or(old).map(|service| service.id.clone()) else { return };
+        let networks: BTreeSet<_> = old.into_iter().chain(new).flat_map(|service| service.networks.keys()).collect();
         let owner = OwnerId::Service(id);
         for network in networks {
             self.change(network, &owner, |zone| {
-                let entries = |s: Option<&Service>| s.map(|s| Entries::of_service(s, network, zone));
+                let entries =
+                    |service: Option<&Service>| service.map(|service| Entries::of_service(service, network, zone));
                 (entries(old).unwrap_or_default(), entries(new).unwrap_or_default())
             });
         }
@@ -323,11 +333,12 @@ impl NameTable {
 
     /// Replaces the names of a sandbox.
     pub(crate) fn change_sandbox(&mut self, id: &str, old: Option<&Sandbox>, new: Option<&Sandbox>) {
-        let networks: BTreeSet<_> = old.into_iter().chain(new).flat_map(|s| s.networks.keys()).collect();
+        let networks: BTreeSet<_> = old.into_iter().chain(new).flat_map(|sandbox| sandbox.networks.keys()).collect();
         let owner = OwnerId::Sandbox(id.to_owned());
         for network in networks {
             self.change(network, &owner, |zone| {
-                let entries = |s: Option<&Sandbox>| s.map(|s| Entries::of_sandbox(s, network, zone));
+                let entries =
+                    |sandbox: Option<&Sandbox>| sandbox.map(|sandbox| Entries::of_sandbox(sandbox, network, zone));
                 (entries(old).unwrap_or_default(), entries(new).unwrap_or_default())
             });
         }

@@ -292,23 +292,23 @@ impl ObservedState {
     /// The state that the kernel has when `planned` is in force.
     #[must_use]
     pub fn of(planned: &NamespaceState) -> Self {
-        let link = |l: &Link| ObservedLink {
-            kind: l.kind.observed(),
-            mac: l.mac,
-            mtu: l.mtu,
+        let link = |link: &Link| ObservedLink {
+            kind: link.kind.observed(),
+            mac: link.mac,
+            mtu: link.mtu,
             up: true,
-            master: l.master.clone(),
-            port: l.port,
+            master: link.master.clone(),
+            port: link.port,
         };
         Self {
-            links: planned.links.iter().map(|(name, l)| (name.clone(), link(l))).collect(),
+            links: planned.links.iter().map(|(name, found)| (name.clone(), link(found))).collect(),
             addresses: planned.addresses.clone(),
             routes: planned.routes.clone(),
             rules: planned.rules.clone(),
             neighbours: planned.neighbours.clone(),
             fdb: planned.fdb.clone(),
             sysctls: planned.sysctls.clone(),
-            tables: planned.tables.iter().map(|(key, t)| (key.clone(), ObservedTable::of(t))).collect(),
+            tables: planned.tables.iter().map(|(key, table)| (key.clone(), ObservedTable::of(table))).collect(),
             virtual_services: planned.virtual_services.clone(),
         }
     }

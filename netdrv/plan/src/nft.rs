@@ -37,8 +37,8 @@ pub fn drops_between_other_links(table: &ObservedTable) -> bool {
 pub fn slots_of(table: &ObservedTable) -> Vec<(crate::slots::Frontend, Vec<crate::slots::Backend>)> {
     use crate::slots::{Backend, Frontend};
     let mut found: BTreeMap<Frontend, BTreeMap<u32, Backend>> = BTreeMap::new();
-    let ip = |b: &[u8]| <[u8; 4]>::try_from(b).ok().map(Ipv4Addr::from);
-    let slot = |b: &[u8]| <[u8; 4]>::try_from(b).ok().map(u32::from_ne_bytes);
+    let ip = |bytes: &[u8]| <[u8; 4]>::try_from(bytes).ok().map(Ipv4Addr::from);
+    let slot = |bytes: &[u8]| <[u8; 4]>::try_from(bytes).ok().map(u32::from_ne_bytes);
     for (k, value) in table.sets.get(PORT_SLOTS).into_iter().flatten() {
         let ([proto, _, _, _, hi, lo, _, _, s @ ..], Value::Bytes(v)) = (k.as_slice(), value) else { continue };
         let [a, b, c, d, phi, plo, ..] = v.as_slice() else { continue };
@@ -71,7 +71,7 @@ impl ObservedTable {
     #[must_use]
     pub fn of(table: &Table) -> Self {
         Self {
-            sets: table.sets.iter().map(|(name, s)| (name.clone(), s.elements.clone())).collect(),
+            sets: table.sets.iter().map(|(name, set)| (name.clone(), set.elements.clone())).collect(),
             chains: table.chains.tags().clone(),
             outdated: false,
         }

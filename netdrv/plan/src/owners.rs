@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn values_are_ordered_by_owner_not_by_time() {
         let (peer, service) = (OwnerId::Peer("p".into()), OwnerId::Service("s".into()));
-        let last = |map: &OwnerMap<u8, u8>| map.values(&1).next_back().map(|(_, v)| *v);
+        let last = |map: &OwnerMap<u8, u8>| map.values(&1).next_back().map(|(_, value)| *value);
         let mut map = OwnerMap::default();
         map.insert(1, &service, 7);
         map.insert(1, &peer, 8);

@@ -45,10 +45,12 @@ pub type Slots = OrdMap<FrontendKey, Vec<Backend>>;
 #[must_use]
 pub fn assign_slots(previous: &[Backend], wanted: &BTreeSet<Backend>) -> Vec<Backend> {
     let mut kept = BTreeSet::new();
-    let mut slots: Vec<Option<Backend>> =
-        previous.iter().map(|b| (wanted.contains(b) && kept.insert(*b)).then_some(*b)).collect();
+    let mut slots: Vec<Option<Backend>> = previous
+        .iter()
+        .map(|backend| (wanted.contains(backend) && kept.insert(*backend)).then_some(*backend))
+        .collect();
     let mut new = wanted.difference(&kept).copied();
-    for slot in slots.iter_mut().filter(|s| s.is_none()) {
+    for slot in slots.iter_mut().filter(|slot| slot.is_none()) {
         *slot = new.next();
     }
     slots.extend(new.map(Some));
@@ -90,9 +92,9 @@ mod tests {
             (&[1, 1, 2], &[1, 2], &[1, 2]),
         ];
         for (previous, wanted, expected) in cases {
-            let previous: Vec<_> = previous.iter().map(|n| b(*n)).collect();
-            let wanted: BTreeSet<_> = wanted.iter().map(|n| b(*n)).collect();
-            let expected: Vec<_> = expected.iter().map(|n| b(*n)).collect();
+            let previous: Vec<_> = previous.iter().map(|number| b(*number)).collect();
+            let wanted: BTreeSet<_> = wanted.iter().map(|number| b(*number)).collect();
+            let expected: Vec<_> = expected.iter().map(|number| b(*number)).collect();
             assert_eq!(assign_slots(&previous, &wanted), expected, "{previous:?} -> {wanted:?}");
         }
     }

@@ -62,7 +62,7 @@ pub fn reply(bytes: &[u8], names: &NameTable, scope: &Scope, rotation: usize, ud
 
 /// A SERVFAIL answer. Empty if the query was no DNS message.
 pub(crate) fn failure(bytes: &[u8]) -> Vec<u8> {
-    let answer = Message::from_vec(bytes).map(|q| encode(&q, Vec::new(), ResponseCode::ServFail, true));
+    let answer = Message::from_vec(bytes).map(|query| encode(&query, Vec::new(), ResponseCode::ServFail, true));
     match answer {
         Ok(Reply::Answer(answer)) => answer,
         _ => refusal(bytes, ResponseCode::ServFail).unwrap_or_default(),
@@ -155,14 +155,14 @@ mod tests {
 
     fn world(endpoints: u8) -> NameTable {
         let network = Network::Overlay(Overlay::new("n", "app", 4097, Ipv4Net::new_assert(ip(0), 24), ip(2)));
-        let endpoint = |n: u8| Endpoint {
-            task_id: format!("t{n}"),
-            name: format!("rr.{n}"),
+        let endpoint = |number: u8| Endpoint {
+            task_id: format!("t{number}"),
+            name: format!("rr.{number}"),
             hostname: String::new(),
             node_id: "n1".into(),
             underlay: ip(1).into(),
             ready: true,
-            addresses: BTreeMap::from([("n".into(), ip(n))]),
+            addresses: BTreeMap::from([("n".into(), ip(number))]),
         };
         let service = |id: &str, vip| Service {
             id: id.into(),
@@ -173,7 +173,9 @@ mod tests {
         };
         NameTable::new(&Desired {
             networks: BTreeMap::from([("n".into(), network.into())]),
-            services: [service("web", Some(ip(250))), service("rr", None)].map(|s| (s.id.clone(), s.into())).into(),
+            services: [service("web", Some(ip(250))), service("rr", None)]
+                .map(|service| (service.id.clone(), service.into()))
+                .into(),
             ..Desired::default()
         })
     }
@@ -193,7 +195,7 @@ mod tests {
         let Reply::Answer(answer) = reply(&bytes, &world(3), &scope(), rotation, true) else { panic!("{name}") };
         let answer = Message::from_vec(&answer).unwrap();
         assert_eq!(answer.metadata.id, Message::from_vec(&bytes).unwrap().metadata.id);
-        (answer.metadata.response_code, answer.answers.iter().map(|r| r.data.to_string()).collect())
+        (answer.metadata.response_code, answer.answers.iter().map(|record| record.data.to_string()).collect())
     }
 
     #[test]

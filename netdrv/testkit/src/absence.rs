@@ -23,11 +23,16 @@ pub async fn leftovers(prefix: &str) -> Result<Vec<String>> {
     let here = Namespace::current()?;
     let mut found = Vec::new();
     let links = Handle::open(&here)?.links().await?;
-    found.extend(links.iter().filter(|l| l.name.starts_with(prefix)).map(|l| format!("link {}", l.name)));
+    found.extend(links.iter().filter(|link| link.name.starts_with(prefix)).map(|link| format!("link {}", link.name)));
     let tables = nft::Socket::open(&here)?.tables()?;
-    found.extend(tables.iter().filter(|t| t.table.name.starts_with(prefix)).map(|t| format!("table {}", t.table)));
+    found.extend(
+        tables
+            .iter()
+            .filter(|table| table.table.name.starts_with(prefix))
+            .map(|table| format!("table {}", table.table)),
+    );
     let pins = ns::list(Path::new("/run/netns"))?;
-    found.extend(pins.iter().filter(|p| p.starts_with(prefix)).map(|p| format!("namespace /run/netns/{p}")));
+    found.extend(pins.iter().filter(|pin| pin.starts_with(prefix)).map(|pin| format!("namespace /run/netns/{pin}")));
     for mount in procfs::process::Process::myself()?.mountinfo()? {
         let point = mount.mount_point.to_string_lossy();
         if point.split('/').any(|part| part.starts_with(prefix)) {
@@ -80,7 +85,8 @@ impl Canary {
         ensure!(self.watched > 0, "no namespace is watched");
         eventually("the namespaces are removed", || async {
             let links = self.home.link.links().await.context("list the canary's links")?;
-            let existing: Vec<_> = links.into_iter().filter(|l| l.kind == Kind::Veth).filter_map(|l| l.alias).collect();
+            let existing: Vec<_> =
+                links.into_iter().filter(|link| link.kind == Kind::Veth).filter_map(|link| link.alias).collect();
             ensure!(existing.is_empty(), "these namespaces still exist: {}", existing.join(", "));
             Ok(())
         })

@@ -115,7 +115,7 @@ async fn serve_http(listener: TcpListener, name: &str) {
 async fn answer_http(mut stream: TcpStream, answer: Answer) -> Result<()> {
     let mut request = Vec::new();
     let mut chunk = [0; 512];
-    while !request.windows(4).any(|w| w == b"\r\n\r\n") && request.len() < MAX_REQUEST {
+    while !request.windows(4).any(|window| window == b"\r\n\r\n") && request.len() < MAX_REQUEST {
         match stream.read(&mut chunk).await? {
             0 => break,
             n => request.extend_from_slice(chunk.get(..n).unwrap_or_default()),

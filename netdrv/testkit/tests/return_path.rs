@@ -154,7 +154,8 @@ fn host_rules() -> Batch {
     let table = table(Family::Ip);
     let mut batch = Batch::new();
     batch.add_table(&table).add_set(&table, "ports", &Set::keys(&[Type::Proto, Type::Port]));
-    let ports = [TCP, UDP].map(|p| (concatenate(&[Field::Proto(p), Field::Port(PUBLISHED)]), Value::None));
+    let ports =
+        [TCP, UDP].map(|protocol| (concatenate(&[Field::Proto(protocol), Field::Port(PUBLISHED)]), Value::None));
     batch.add_elements(&table, "ports", &ports);
     for (chain, hook) in [("pre", Hook::Prerouting), ("out", Hook::Output)] {
         let published = Rule::tagged("published port to the balancer")
@@ -190,7 +191,7 @@ fn balancer_rules() -> Batch {
     batch.add_elements(
         &table,
         "hairpin",
-        &TASKS.map(|t| (concatenate(&[Field::Address(t.into()), Field::Address(t.into())]), Value::None)),
+        &TASKS.map(|task| (concatenate(&[Field::Address(task.into()), Field::Address(task.into())]), Value::None)),
     );
 
     batch.add_chain(&table, "pre", &Chain::base(ChainType::Nat, Hook::Prerouting, -100, Vec::new()));
@@ -399,9 +400,14 @@ async fn map_changes_move_new_connections_and_conntrack_deletions_move_open_ones
     let (removed, remaining) = if first.server == "t1" { (TASKS[0], TASKS[1]) } else { (TASKS[1], TASKS[0]) };
     let moved: Vec<Element> = [TCP, UDP]
         .iter()
-        .flat_map(|p| {
+        .flat_map(|protocol| {
             [0, 1].map(|slot| {
-                [Field::Address(BALANCER_SIDE.into()), Field::Proto(*p), Field::Port(PUBLISHED), Field::Mark(slot)]
+                [
+                    Field::Address(BALANCER_SIDE.into()),
+                    Field::Proto(*protocol),
+                    Field::Port(PUBLISHED),
+                    Field::Mark(slot),
+                ]
             })
         })
         .map(|key| {

@@ -91,7 +91,7 @@ async fn a_bound_port_is_open_on_its_address_only() -> Result<()> {
     let topology = Topology::new(1).await?;
     let (node, client) = (topology.hosts[0].clone(), topology.client.clone());
     let handle = Handle::open(&node.namespace)?;
-    let device = handle.addresses().await?.into_iter().find(|a| a.net.addr() == IpAddr::from(node.address));
+    let device = handle.addresses().await?.into_iter().find(|address| address.net.addr() == IpAddr::from(node.address));
     let device = device.context("the node has no link with its address")?.device;
     let second = Ipv4Addr::new(198, 51, 100, 1);
     handle.add_address(device, IpNet::new_assert(second.into(), 32)).await?;
@@ -210,7 +210,11 @@ async fn bridges_with_user_defined_names() -> Result<()> {
     let addresses = async |bridge: &'static str| {
         let link = handle.links().await?.into_iter().find(|link| link.name == bridge);
         let Some(link) = link else { return Ok::<_, anyhow::Error>(None) };
-        let all = handle.addresses().await?.into_iter().filter(|a| a.device == link.index && a.net.addr().is_ipv4());
+        let all = handle
+            .addresses()
+            .await?
+            .into_iter()
+            .filter(|address| address.device == link.index && address.net.addr().is_ipv4());
         Ok(Some(all.map(|address| address.net.addr()).collect::<Vec<_>>()))
     };
     let with_ipv6 = || node.namespace.sysctl("net/ipv6/conf/lan/disable_ipv6");
@@ -223,7 +227,11 @@ async fn bridges_with_user_defined_names() -> Result<()> {
                 let (links, addresses) =
                     (Handle::open(&inside)?.links().await?, Handle::open(&inside)?.addresses().await?);
                 let link = links.iter().find(|link| link.name == "lan0").context("no link lan0")?;
-                ensure!(addresses.iter().any(|a| a.device == link.index && a.net.addr() == IpAddr::from(own)));
+                ensure!(
+                    addresses
+                        .iter()
+                        .any(|address| address.device == link.index && address.net.addr() == IpAddr::from(own))
+                );
                 Ok(())
             })
             .await?;
@@ -281,7 +289,8 @@ async fn bridge_networks_are_isolated() -> Result<()> {
         inside.insert(name, namespace);
     }
     servers.push(Server::http(&client.namespace, 80, "outside")?);
-    let ready = |now: &Status| now.sandboxes.values().filter(|s| matches!(s, SandboxState::Ready { .. })).count() == 4;
+    let ready =
+        |now: &Status| now.sandboxes.values().filter(|state| matches!(state, SandboxState::Ready { .. })).count() == 4;
     reports(&driver, "containers attached", ready).await?;
 
     let (a1, a2, b1, c1) = (&inside["a1"], &inside["a2"], &inside["b1"], &inside["c1"]);
@@ -317,7 +326,7 @@ async fn bridge_networks_are_isolated() -> Result<()> {
     wanted.send_replace(Arc::new(empty));
     eventually("nothing left", || async {
         let links = Handle::open(&node.namespace)?.links().await?;
-        let left: Vec<_> = links.iter().map(|l| &l.name).filter(|name| name.starts_with("skep")).collect();
+        let left: Vec<_> = links.iter().map(|link| &link.name).filter(|name| name.starts_with("skep")).collect();
         let tables = nft::Socket::open(&node.namespace)?.tables()?;
         ensure!(left.is_empty() && tables.is_empty(), "{left:?} {tables:?}");
         Ok(())

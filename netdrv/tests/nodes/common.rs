@@ -207,7 +207,7 @@ impl Cluster {
     }
 
     pub fn inside(&self, id: &str) -> Result<Namespace> {
-        let task = self.tasks.iter().find(|t| t.id == id).context("no such task")?;
+        let task = self.tasks.iter().find(|task| task.id == id).context("no such task")?;
         Ok(Namespace::open(&self.machines[task.host].config.run_dir.join("netns").join(id))?)
     }
 
@@ -232,7 +232,7 @@ impl Cluster {
     pub async fn send(&self, host: usize, desired: Desired) -> Result<Arc<Status>> {
         let (mut status, generation) = (self.driver(host).status(), desired.generation);
         self.machines[host].desired.send_replace(Arc::new(desired));
-        let applied = status.wait_for(|s| s.applied == generation);
+        let applied = status.wait_for(|status| status.applied == generation);
         let observed = tokio::time::timeout(Duration::from_secs(10), applied).await??.clone();
         Ok(observed)
     }
@@ -248,7 +248,7 @@ impl Cluster {
             eventually("generation in force", || async {
                 let status = self.status(host);
                 ensure!(status.applied == self.generation, "h{host}: {status:?}");
-                for task in self.tasks.iter().filter(|t| t.host == host) {
+                for task in self.tasks.iter().filter(|task| task.host == host) {
                     let state = status.sandboxes.get(&task.id);
                     ensure!(matches!(state, Some(SandboxState::Ready { .. })), "h{host}: {}: {status:?}", task.id);
                 }
@@ -260,7 +260,7 @@ impl Cluster {
     }
 
     pub fn gateway_address(&self, id: &str) -> Result<Ipv4Addr> {
-        let host = self.tasks.iter().find(|t| t.id == id).context("no such task")?.host;
+        let host = self.tasks.iter().find(|task| task.id == id).context("no such task")?.host;
         match self.status(host).sandboxes.get(id) {
             Some(SandboxState::Ready { gateway_address: Some(address), .. }) => Ok(*address),
             other => bail!("{id}: {other:?}"),
@@ -268,14 +268,14 @@ impl Cluster {
     }
 
     fn network(&self, host: usize, id: &str, third: u8) -> Network {
-        let at = |i: usize| Ipv4Addr::new(10, 0, third, 2 + u8::try_from(i).unwrap());
+        let at = |index: usize| Ipv4Addr::new(10, 0, third, 2 + u8::try_from(index).unwrap());
         let subnet = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, third, 0), 24);
         let first = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, third, 1), 24);
         // The balancers of the two hosts are in different subnets, too.
         let second = self.second.filter(|_| third == 1);
-        let at = |i: usize| match second.filter(|_| i == 1) {
+        let at = |index: usize| match second.filter(|_| index == 1) {
             Some(range) => (u32::from(range.network()) + 3).into(),
-            None => at(i),
+            None => at(index),
         };
         let (subnet, more) = match second {
             Some(range) if host == 1 => (range.trunc(), vec![first]),
@@ -283,31 +283,39 @@ impl Cluster {
         };
         let prefix = Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, third.into(), 0, 0, 0, 0, 0, 0), 64);
         let range = Ipv6Range::new(prefix, subnet).unwrap();
-        let peer =
-            |i| Peer { underlay: self.underlay(i), balancer: at(i), tunnel_key: None, path_mtu: None, lost: false };
+        let peer = |index| Peer {
+            underlay: self.underlay(index),
+            balancer: at(index),
+            tunnel_key: None,
+            path_mtu: None,
+            lost: false,
+        };
         Network::Overlay(Overlay {
             more,
             ipv6: self.ipv6.map(|only| Ipv6::new(range, only)),
             ingress: third == 0,
-            peers: (0..self.machines.len()).filter(|i| *i != host).map(|i| (format!("n{i}"), peer(i))).collect(),
+            peers: (0..self.machines.len())
+                .filter(|index| *index != host)
+                .map(|index| (format!("n{index}"), peer(index)))
+                .collect(),
             ..Overlay::new(&format!("id-{id}"), id, 4096 + u32::from(third), subnet, at(host))
         })
     }
 
     /// The desired state of a host.
     pub fn desired(&self, host: usize) -> Desired {
-        let addresses = |t: &Task| {
-            let ingress = t.ingress.then(|| ("id-ing".to_owned(), Ipv4Addr::new(10, 0, 0, t.number)));
-            BTreeMap::from_iter(ingress.into_iter().chain([("id-app".to_owned(), self.at_app(t))]))
+        let addresses = |task: &Task| {
+            let ingress = task.ingress.then(|| ("id-ing".to_owned(), Ipv4Addr::new(10, 0, 0, task.number)));
+            BTreeMap::from_iter(ingress.into_iter().chain([("id-app".to_owned(), self.at_app(task))]))
         };
-        let endpoints = self.tasks.iter().map(|t| Endpoint {
-            task_id: t.id.clone(),
-            name: format!("web.{}", t.id),
+        let endpoints = self.tasks.iter().map(|task| Endpoint {
+            task_id: task.id.clone(),
+            name: format!("web.{}", task.id),
             hostname: String::new(),
-            node_id: format!("n{}", t.host),
-            underlay: self.underlay(t.host),
-            ready: t.ready,
-            addresses: addresses(t),
+            node_id: format!("n{}", task.host),
+            underlay: self.underlay(task.host),
+            ready: task.ready,
+            addresses: addresses(task),
         });
         let service = Service {
             id: "s".into(),
@@ -323,14 +331,19 @@ impl Cluster {
             ],
             endpoints: endpoints.collect(),
         };
-        let sandbox = |t: &Task| Sandbox {
-            hostname: t.id.clone(),
-            networks: addresses(t)
+        let sandbox = |task: &Task| Sandbox {
+            hostname: task.id.clone(),
+            networks: addresses(task)
                 .into_iter()
                 .zip(0..)
                 .map(|((network, address), link)| (network, Attachment { address, mac: None, link, aliases: vec![] }))
                 .collect(),
-            host_ports: if self.tasks.iter().find(|o| o.host == t.host).is_some_and(|o| o.id == t.id) {
+            host_ports: if self
+                .tasks
+                .iter()
+                .find(|other| other.host == task.host)
+                .is_some_and(|other| other.id == task.id)
+            {
                 self.host_ports.clone()
             } else {
                 Vec::new()
@@ -345,14 +358,14 @@ impl Cluster {
             underlay: Underlay { address: self.underlay(host), port: self.vxlan_port, mtu: 0 },
             gateway: self.gateway,
             networks: [self.network(host, "ing", 0), self.network(host, "app", 1)]
-                .map(|n| (n.id().to_owned(), n.into()))
+                .map(|network| (network.id().to_owned(), network.into()))
                 .into(),
             services: BTreeMap::from([("s".into(), service.into())]),
             attachments: self
                 .tasks
                 .iter()
-                .filter(|t| t.host == host)
-                .map(|t| (t.id.clone(), sandbox(t).into()))
+                .filter(|task| task.host == host)
+                .map(|task| (task.id.clone(), sandbox(task).into()))
                 .collect(),
             callers: self.callers.clone(),
             router: None,
@@ -382,8 +395,8 @@ impl Cluster {
             Driver::teardown(&machine.config).await?;
             Driver::teardown(&machine.config).await?;
             let links = machine.node.link.links().await?;
-            let names: Vec<_> = links.iter().map(|l| l.name.as_str()).collect();
-            ensure!(names.iter().all(|n| ["lo", "eth0"].contains(n)), "{names:?}");
+            let names: Vec<_> = links.iter().map(|link| link.name.as_str()).collect();
+            ensure!(names.iter().all(|name| ["lo", "eth0"].contains(name)), "{names:?}");
             let tables = nft::Socket::open(&machine.node.namespace)?.tables()?;
             ensure!(tables.is_empty(), "{tables:?}");
             for dir in ["netns", "balancers"] {

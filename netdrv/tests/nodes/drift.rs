@@ -194,7 +194,7 @@ async fn objects_of_other_programs_are_kept() -> Result<()> {
     node.link.delete_link_named("skep-gw").await?;
     c.repairs_after(before, "repaired").await?;
     node.link.index("skepfoo").await?;
-    ensure!(socket.tables()?.iter().any(|t| t.table == table), "a table of others is gone");
+    ensure!(socket.tables()?.iter().any(|found| found.table == table), "a table of others is gone");
     Ok(())
 }
 

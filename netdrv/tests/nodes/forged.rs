@@ -51,11 +51,11 @@ fn frame(name: &str, link: &'static str, from: Ipv4Addr, to: Mac, packet: &[u8])
 /// Frames for the task whose addresses end with `victim`.
 fn to_task(c: &Cluster, victim: u8) -> Vec<Frame> {
     let network = c.desired(0).networks["id-app"].overlay().unwrap().ipv6.clone().unwrap();
-    let (v6, ing) = (|n| network.address(app(n)), |n| Ipv4Addr::new(10, 0, 0, n));
+    let (v6, ing) = (|number| network.address(app(number)), |number| Ipv4Addr::new(10, 0, 0, number));
     let on_app = |name, packet: Vec<u8>| frame(name, APP, app(OWN), Mac::of(app(victim)), &packet);
     let on_ingress =
         |name, from, to, udp| frame(name, INGRESS, ing(from), Mac::of(ing(to)), &ipv4(ing(OWN), ing(victim), udp));
-    let advertise = |n| [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &v6(n).octets()].concat();
+    let advertise = |number| [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &v6(number).octets()].concat();
     let (honest, forged) = (ipv4(app(OWN), app(victim), UDP), ipv4(app(OTHER), app(victim), UDP));
     let options = [vec![58, 0, 1, 4, 0, 0, 0, 0], advertise(OTHER)].concat();
     let frames = [
@@ -183,7 +183,8 @@ async fn a_container_gets_no_address_of_another_one_at_a_restart() -> Result<()>
         return Ok(());
     }
     let mut c = Cluster::new(1, &[("attacker", 0), ("beside", 0)]).await?;
-    let addresses = |c: &Cluster| anyhow::Ok([c.gateway_address("attacker")?, c.gateway_address("beside")?]);
+    let addresses =
+        |cluster: &Cluster| anyhow::Ok([cluster.gateway_address("attacker")?, cluster.gateway_address("beside")?]);
     let before = addresses(&c)?;
     let inside = Handle::open(&c.inside("attacker")?)?;
     inside.add_address(inside.index(APP).await?, IpNet::new_assert(before[1].into(), 32)).await?;

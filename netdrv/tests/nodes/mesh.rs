@@ -102,7 +102,7 @@ async fn containers_reach_host_ports_with_and_without_bridge_netfilter() -> Resu
             Err(error) => return Err(error.into()),
         }
         for (from, other) in &addresses {
-            let (inside, other) = (c.inside(from)?, *other.as_ref().map_err(|e| anyhow::anyhow!("{e:#}"))?);
+            let (inside, other) = (c.inside(from)?, *other.as_ref().map_err(|error| anyhow::anyhow!("{error:#}"))?);
             for (udp, port) in [(false, 9000), (true, 9001)] {
                 let what = format!("{from} to a host port, udp={udp}, bridge-nf-call-iptables={setting}");
                 let wanted = [format!("t1 {gateway}")];
@@ -182,9 +182,13 @@ async fn draining_an_endpoint_fails_no_connection() -> Result<()> {
         c.tasks[flipped].ready ^= true;
         c.apply().await?;
         let answers = ask(&c.topology.client.namespace, (c.address(1), PORT), false, 6).await?;
-        let ready: Vec<_> =
-            c.tasks.iter().filter(|t| t.ready).map(|t| format!("{} {}", t.id, c.topology.client.address)).collect();
-        ensure!(answers.iter().all(|a| ready.contains(a)), "{answers:?}, ready {ready:?}");
+        let ready: Vec<_> = c
+            .tasks
+            .iter()
+            .filter(|task| task.ready)
+            .map(|task| format!("{} {}", task.id, c.topology.client.address))
+            .collect();
+        ensure!(answers.iter().all(|answer| ready.contains(answer)), "{answers:?}, ready {ready:?}");
     }
     for load in load {
         ensure!(load.await?? > 20, "too little load to tell");
@@ -254,7 +258,7 @@ async fn udp_clients_change_endpoints_when_theirs_is_removed() -> Result<()> {
     };
     let first = who().await?;
     ensure!(who().await? == first, "the flow stays while its endpoint does");
-    c.tasks.iter_mut().find(|t| t.id == first).unwrap().ready = false;
+    c.tasks.iter_mut().find(|task| task.id == first).unwrap().ready = false;
     c.apply().await?;
     ensure!(who().await? != first, "the flow moves");
     Ok(())
@@ -335,7 +339,7 @@ async fn removed_endpoints_and_sandboxes_leave_nothing() -> Result<()> {
         .await?;
     }
     let links: Vec<_> = skep_net_kernel::link::Handle::open(&c.balancer(0, "id-app")?)?.links().await?;
-    ensure!(!links.iter().any(|l| l.name.starts_with('p')), "{links:?}");
+    ensure!(!links.iter().any(|link| link.name.starts_with('p')), "{links:?}");
     Ok(())
 }
 
@@ -352,8 +356,8 @@ async fn a_removed_network_is_created_again() -> Result<()> {
     desired.networks.remove("id-app");
     let mut status = c.driver(0).status();
     c.machines[0].desired.send_replace(std::sync::Arc::new(desired.clone()));
-    let observed = status.wait_for(|s| s.applied == desired.generation).await?.clone();
-    ensure!(observed.sandboxes.values().all(|s| *s == skep_netdrv::SandboxState::Pending), "{observed:?}");
+    let observed = status.wait_for(|status| status.applied == desired.generation).await?.clone();
+    ensure!(observed.sandboxes.values().all(|state| *state == skep_netdrv::SandboxState::Pending), "{observed:?}");
     ensure!(c.balancer(0, "id-app").is_err(), "the balancer is left");
     let answers = ask(&c.topology.client.namespace, (c.address(0), PORT), false, 2).await?;
     ensure!(answers == [format!("t1 {}", c.topology.client.address)], "{answers:?}");
@@ -380,7 +384,7 @@ async fn udp_connections_of_other_machines_are_kept() -> Result<()> {
     let tracked = |to: Ipv4Addr| {
         let original = Tuple { destination: Some(to.into()), destination_port: Some(UDP_PORT), ..Tuple::default() };
         let filter = Filter { protocol: Some(17), original, ..Filter::default() };
-        anyhow::Ok(Socket::open(&node)?.list(&filter, 10)?.into_iter().map(|e| e.id).collect::<Vec<_>>())
+        anyhow::Ok(Socket::open(&node)?.list(&filter, 10)?.into_iter().map(|entry| entry.id).collect::<Vec<_>>())
     };
     let foreign = node.udp_socket((c.address(0), 0).into())?;
     foreign.send_to(b"x", (client.address, UDP_PORT))?;
@@ -439,7 +443,7 @@ async fn a_client_port_connects_through_several_nodes() -> Result<()> {
         for host in 0..3 {
             let to = (c.address(host), PORT);
             let connected = client.run(|| connect_from(45_000, to))?;
-            let stream = connected.map_err(|e| e.context(format!("through h{host}")))?;
+            let stream = connected.map_err(|error| error.context(format!("through h{host}")))?;
             stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
             streams.push(stream);
         }

@@ -45,7 +45,7 @@ pub async fn lookup(from: &Namespace, name: &str, kind: RecordType, tcp: bool) -
     .await??;
     let answer = Message::from_vec(&answer)?;
     ensure!(answer.metadata.id == id, "answer to another question");
-    let mut found: Vec<_> = answer.answers.iter().map(|r| r.data.to_string()).collect();
+    let mut found: Vec<_> = answer.answers.iter().map(|record| record.data.to_string()).collect();
     found.sort();
     Ok((answer.metadata.response_code, found))
 }
@@ -80,7 +80,7 @@ async fn containers_resolve_names() -> Result<()> {
     c.upstream = vec![(c.topology.client.address, 53).into()];
     c.apply().await?;
     let t1 = c.inside("t1")?;
-    let addresses = |a: &[u8]| a.iter().map(|n| app(*n).to_string()).collect::<Vec<_>>();
+    let addresses = |numbers: &[u8]| numbers.iter().map(|number| app(*number).to_string()).collect::<Vec<_>>();
     for tcp in [false, true] {
         for (name, kind, code, found) in [
             ("web.", RecordType::A, ResponseCode::NoError, addresses(&[250])),

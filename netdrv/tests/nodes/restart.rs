@@ -44,7 +44,7 @@ async fn undisturbed(gateway: Option<Ipv4Net>) -> Result<()> {
     // The second container's name sorts first, so without its lease it would get another address.
     c.add("a1", 0).await?;
     frames_filtered(&c).await?;
-    let addresses = |c: &Cluster| anyhow::Ok([c.gateway_address("t1")?, c.gateway_address("a1")?]);
+    let addresses = |cluster: &Cluster| anyhow::Ok([cluster.gateway_address("t1")?, cluster.gateway_address("a1")?]);
     let before = addresses(&c)?;
     let client = c.topology.client.namespace.clone();
     // An open connection to a published port.
@@ -141,7 +141,7 @@ async fn an_unreadable_sandbox_keeps_its_address() -> Result<()> {
 
     let hidden = || mount_bind("/proc/self/ns/uts", &pin);
     let shown = || unmount(&pin, UnmountFlags::DETACH);
-    let failed = |c: &Cluster| matches!(c.status(0).sandboxes.get("t1"), Some(SandboxState::Failed { .. }));
+    let failed = |cluster: &Cluster| matches!(cluster.status(0).sandboxes.get("t1"), Some(SandboxState::Failed { .. }));
     for (new_sandbox, for_ever) in [("n1", false), ("n2", true)] {
         hidden()?;
         c.restart(0).await?;
@@ -160,10 +160,10 @@ async fn an_unreadable_sandbox_keeps_its_address() -> Result<()> {
         })
         .await?;
         let there = node.link.index(&link).await;
-        ensure!(there.is_ok_and(|i| i == index) != for_ever, "the link of t1, for ever: {for_ever}");
+        ensure!(there.is_ok_and(|found| found == index) != for_ever, "the link of t1, for ever: {for_ever}");
         shown()?;
         c.settled().await?;
-        let all = c.tasks.iter().map(|t| c.gateway_address(&t.id)).collect::<Result<BTreeSet<_>>>()?;
+        let all = c.tasks.iter().map(|task| c.gateway_address(&task.id)).collect::<Result<BTreeSet<_>>>()?;
         ensure!(all.len() == c.tasks.len(), "an address twice: {:?}", c.status(0));
         if !for_ever {
             ensure!(c.gateway_address("t1")? == held, "{held} -> {}", c.gateway_address("t1")?);

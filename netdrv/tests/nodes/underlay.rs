@@ -16,7 +16,7 @@ const INNER_PORT: u16 = 6000;
 
 /// A datagram to a container on the network `app`, in a VXLAN packet (RFC 7348).
 fn vxlan_packet(vni: u32, to: Ipv4Addr, payload: &[u8]) -> Vec<u8> {
-    let short = |n: usize| u16::try_from(n).unwrap_or_default().to_be_bytes();
+    let short = |number: usize| u16::try_from(number).unwrap_or_default().to_be_bytes();
     let from = app(200);
     let mut ip = [&[0x45, 0], &short(28 + payload.len())[..], &[0, 0, 0, 0, 64, 17, 0, 0]].concat();
     ip.extend(from.octets());

@@ -37,8 +37,11 @@ fn namespaces(process: &Path) -> BTreeSet<String> {
 }
 
 fn processes() -> Result<impl Iterator<Item = std::path::PathBuf>> {
-    let numbered = |name: &std::ffi::OsStr| name.to_string_lossy().bytes().all(|b| b.is_ascii_digit());
-    Ok(std::fs::read_dir("/proc")?.flatten().filter(move |e| numbered(&e.file_name())).map(|e| e.path()))
+    let numbered = |name: &std::ffi::OsStr| name.to_string_lossy().bytes().all(|byte| byte.is_ascii_digit());
+    Ok(std::fs::read_dir("/proc")?
+        .flatten()
+        .filter(move |entry| numbered(&entry.file_name()))
+        .map(|entry| entry.path()))
 }
 
 /// Namespaces of a lab, at a time when they all existed.
@@ -350,7 +353,7 @@ fn a_crashed_lab_is_replaced_and_removed() -> Result<()> {
     std::fs::write(format!("/run/skep-lab/{name}/lab.json"), "{")?;
     assert!(Lab::open(&name).is_err());
     let again = Lab::up(&plan, &artifact("skep")?, &mut |_| {})?;
-    assert_eq!(again.status()?.iter().filter(|n| n.state == MachineState::Up).count(), 2);
+    assert_eq!(again.status()?.iter().filter(|machine| machine.state == MachineState::Up).count(), 2);
     Lab::down(&name)?;
     Lab::down(&name)?;
     assert_eq!(leftovers(&name), Vec::<String>::new());
@@ -446,20 +449,21 @@ fn lab_up_repairs_an_interrupted_creation_and_a_dead_switch() -> Result<()> {
     let told = said.join("; ");
     assert!(told.contains("is incomplete") && told.contains("the swarm is not complete"), "{told}");
     assert_eq!(lacks(&lab), Vec::<String>::new());
-    let roles: Vec<String> = lab.status()?.iter().map(|n| format!("{} {}", n.state, n.role)).collect();
+    let roles: Vec<String> =
+        lab.status()?.iter().map(|machine| format!("{} {}", machine.state, machine.role)).collect();
     assert_eq!(roles, ["up manager", "up worker"]);
 
     // `lab up` doesn't change a complete lab. It replaces a dead switch without restarting the daemons.
-    let daemons: Vec<_> = lab.nodes().iter().map(|n| lab.daemon_pid(n)).collect();
+    let daemons: Vec<_> = lab.nodes().iter().map(|node| lab.daemon_pid(node)).collect();
     lab.kill("switch").expect_err("the switch is no machine of the user's");
     lab.init("switch")?.kill()?;
-    assert!(lab.status()?.iter().all(|n| n.state == MachineState::NoNetwork), "{:?}", lab.status());
+    assert!(lab.status()?.iter().all(|machine| machine.state == MachineState::NoNetwork), "{:?}", lab.status());
     // Without its link to the switch, n1 reaches only its own manager.
     ready(&lab, 1)?;
     let mut said = Vec::new();
     let lab = Lab::up(&plan, &binary, &mut |line| said.push(line.to_owned()))?;
     assert!(said.join("; ").contains("the switch is off"), "{said:?}");
-    assert_eq!(daemons, lab.nodes().iter().map(|n| lab.daemon_pid(n)).collect::<Vec<_>>());
+    assert_eq!(daemons, lab.nodes().iter().map(|node| lab.daemon_pid(node)).collect::<Vec<_>>());
     ready(&lab, 2)?;
     let mut said = Vec::new();
     Lab::up(&plan, &binary, &mut |line| said.push(line.to_owned()))?;

@@ -126,7 +126,7 @@ fn align(text: &str, replace: impl Fn(&str) -> String) -> Option<String> {
     let header = text.lines().next()?;
     let label = Regex::new("[A-Z]+( [A-Z]+)*").ok()?;
     let starts: Vec<usize> = label.find_iter(header).map(|label| label.start()).collect();
-    if starts.len() < 2 || header.chars().any(|c| c.is_lowercase()) {
+    if starts.len() < 2 || header.chars().any(|character| character.is_lowercase()) {
         return None;
     }
     let id = Regex::new(r"^[0-9a-z]{12}$").ok()?;

@@ -24,14 +24,14 @@ impl ModeChange {
     /// Parses the value of `--chmod`.
     pub(crate) fn parse(text: &str) -> Result<Self, StepError> {
         let invalid = || StepError::Mode(text.to_owned());
-        if text.starts_with(|c: char| c.is_ascii_digit()) {
+        if text.starts_with(|character: char| character.is_ascii_digit()) {
             let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o7777);
             return mode.map(Self::Exactly).ok_or_else(invalid);
         }
         let clause = |clause: &str| {
             let at = clause.find(['+', '-', '=']).ok_or_else(invalid)?;
             let (who, rest) = clause.split_at(at);
-            let who = who.chars().try_fold(0, |bits, c| match c {
+            let who = who.chars().try_fold(0, |bits, character| match character {
                 'u' => Some(bits | 0o4700),
                 'g' => Some(bits | 0o2070),
                 'o' => Some(bits | 0o1007),
@@ -40,7 +40,7 @@ impl ModeChange {
             });
             let who = who.map(|who| if who == 0 { 0o7777 } else { who }).ok_or_else(invalid)?;
             let (operator, permissions) = rest.split_at(1);
-            if !permissions.chars().all(|c| "rwxXst".contains(c)) {
+            if !permissions.chars().all(|character| "rwxXst".contains(character)) {
                 return Err(invalid());
             }
             Ok(Clause { who, operator: operator.chars().next().unwrap_or('='), permissions: permissions.to_owned() })
@@ -55,7 +55,7 @@ impl ModeChange {
             Self::Clauses(clauses) => clauses,
         };
         clauses.iter().fold(mode & 0o7777, |mode, clause| {
-            let bits = clause.permissions.chars().fold(0, |bits, c| match c {
+            let bits = clause.permissions.chars().fold(0, |bits, character| match character {
                 'r' => bits | 0o444,
                 'w' => bits | 0o222,
                 'x' => bits | 0o111,

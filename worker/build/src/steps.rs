@@ -118,7 +118,8 @@ impl Context {
         let source = self.files(stage, &origin).await?;
         // Files of a context get the owner root. Files of a stage or an image keep their owners.
         let owner = matches!(source, Files::Directory(_)).then(skep_tree::Owner::default);
-        let link = copy.link && copy.chown.as_deref().is_none_or(|owner| !owner.contains(|c: char| c.is_alphabetic()));
+        let link = copy.link
+            && copy.chown.as_deref().is_none_or(|owner| !owner.contains(|character: char| character.is_alphabetic()));
         let below = if link { Snapshot::default() } else { state.files.clone() };
         let task = Arc::new(copy::Task::new(copy, downloads, destination, is_add)?);
         let mut key = CacheKey::new(VERSION);
@@ -158,7 +159,8 @@ impl Context {
 
     /// Removes the URLs from the sources, and downloads the files.
     async fn download_sources(&self, copy: &mut Copy) -> Result<Vec<PathBuf>, Error> {
-        let (urls, others) = std::mem::take(&mut copy.sources).into_iter().partition::<Vec<_>, _>(|s| is_url(s));
+        let (urls, others) =
+            std::mem::take(&mut copy.sources).into_iter().partition::<Vec<_>, _>(|source| is_url(source));
         if copy.checksum.is_some() && urls.is_empty() {
             return Err(Error::Invalid(
                 "--checksum is for files from an address, not for those of the context".to_owned(),

@@ -88,8 +88,10 @@ impl Engine {
             let mounts = record.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
             volumes.register_use(&record.id, volumes::names_of(mounts));
         }
-        let containers =
-            stored.found.into_iter().map(|r| (r.id.clone(), Arc::new(ContainerEntry::new(Owner::User, r))));
+        let containers = stored
+            .found
+            .into_iter()
+            .map(|record| (record.id.clone(), Arc::new(ContainerEntry::new(Owner::User, record))));
         let node = NodeNetwork::start(config.net, config.in_swarm)?;
         let networks = Arc::new(Networks { local, node, tasks, observer: Arc::clone(&observer) });
         let containers = Containers(Arc::new(Inner {

@@ -83,7 +83,7 @@ pub use volumes::{
 
 /// Whether an id belongs to a user's container or a network of this node. Ids that managers assign are shorter.
 pub fn is_local(sandbox: &str) -> bool {
-    sandbox.len() == ID_LENGTH && sandbox.bytes().all(|b| b.is_ascii_hexdigit())
+    sandbox.len() == ID_LENGTH && sandbox.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Length of the id of a container or network, in hexadecimal digits.

@@ -24,7 +24,10 @@ const MAX_NAME: usize = 255;
 
 /// Checks the name of a network: any text that can be part of a path. Its names in the kernel follow from its id.
 pub(crate) fn check_network(name: &str) -> Result<()> {
-    if name.trim().is_empty() || name.len() > MAX_NAME || name.chars().any(|c| c == '/' || c.is_control()) {
+    if name.trim().is_empty()
+        || name.len() > MAX_NAME
+        || name.chars().any(|character| character == '/' || character.is_control())
+    {
         let text = format!("Invalid network name ({name:?}): use 1 to {MAX_NAME} printable characters without /");
         return Err(Error::Invalid(text));
     }
@@ -34,8 +37,8 @@ pub(crate) fn check_network(name: &str) -> Result<()> {
 /// Checks the name of a container or volume.
 pub(crate) fn check(kind: &str, name: &str) -> Result<()> {
     let valid = (2..=MAX_NAME).contains(&name.len())
-        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b));
+        && name.starts_with(|character: char| character.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
     if valid {
         return Ok(());
     }
@@ -58,7 +61,10 @@ mod tests {
         {
             assert_eq!(check_network(name).is_ok(), valid, "{name:?}");
         }
-        let name = random(|name| !name.ends_with(|c: char| c.is_ascii_digit()));
-        assert!(check("container", &name).is_ok() && name.ends_with(|c: char| c.is_ascii_digit()), "{name}");
+        let name = random(|name| !name.ends_with(|character: char| character.is_ascii_digit()));
+        assert!(
+            check("container", &name).is_ok() && name.ends_with(|character: char| character.is_ascii_digit()),
+            "{name}"
+        );
     }
 }

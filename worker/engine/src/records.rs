@@ -37,7 +37,7 @@ impl<T: Message + Default> Records<T> {
     /// file.
     pub(crate) fn open(dir: PathBuf, id: impl Fn(&T) -> &str) -> Result<(Self, Stored<T>)> {
         let copies = dir.with_extension("copies");
-        let failed = |e: io::Error| Error::failed(&format!("{} can't be read", dir.display()), &e);
+        let failed = |error: io::Error| Error::failed(&format!("{} can't be read", dir.display()), &error);
         for dir in [&dir, &copies] {
             fs::create_dir_all(dir).map_err(failed)?;
         }
@@ -81,7 +81,7 @@ impl<T: Message + Default> Records<T> {
     pub(crate) fn save(&self, id: &str, record: &T) -> Result<()> {
         record::write_durably(&self.dir.join(id), Some(&self.copies.join(id)), &record.encode_to_vec())
             .map(|()| self.remove_mark(id))
-            .map_err(|e| Error::failed(&format!("the record of {id} can't be written"), &e))
+            .map_err(|error| Error::failed(&format!("the record of {id} can't be written"), &error))
     }
 
     /// Marks a record until it is saved again. This works on a full disk.
@@ -116,10 +116,10 @@ impl<T: Message + Default> Records<T> {
     pub(crate) fn remove(&self, id: &str) -> Result<()> {
         // The copy is read only if the record exists, so its removal needs no sync.
         let copy = fs::remove_file(self.copies.join(id))
-            .or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) });
+            .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) });
         copy.and_then(|()| file::remove_durably(&self.dir.join(id)))
             .map(|()| self.remove_mark(id))
-            .map_err(|e| Error::failed(&format!("the record of {id} can't be removed"), &e))
+            .map_err(|error| Error::failed(&format!("the record of {id} can't be removed"), &error))
     }
 }
 

@@ -23,7 +23,7 @@ impl Digest {
     pub fn parse(text: &str) -> Result<Self, InvalidDigest> {
         let valid = text
             .strip_prefix(PREFIX)
-            .is_some_and(|hex| hex.len() == 64 && hex.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')));
+            .is_some_and(|hex| hex.len() == 64 && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')));
         if valid { Ok(Self(text.to_owned())) } else { Err(InvalidDigest(text.chars().take(100).collect())) }
     }
 

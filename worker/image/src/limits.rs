@@ -108,7 +108,7 @@ mod tests {
         assert_eq!(budget.could_spend(1), Ok(()));
         let why = "entries exceed the limit of 3, which can't be raised: build the image with fewer layers and files, or \
                    split it";
-        assert_eq!(budget.spend(2).map_err(|e| e.to_string()), Err(why.to_owned()));
+        assert_eq!(budget.spend(2).map_err(|error| error.to_string()), Err(why.to_owned()));
         assert_eq!((budget.used(), budget.spend(1), budget.used()), (2, Ok(()), 3));
     }
 }

@@ -158,11 +158,11 @@ pub fn is_index(media_type: &str) -> bool {
 #[must_use]
 pub fn choose<'a>(descriptors: &'a [Descriptor], wanted: &Platform) -> Option<&'a Descriptor> {
     let is_default = |variant: &str| variant.is_empty() || variant == "v8";
-    let exact = |d: &&Descriptor| {
-        let variant = d.platform.as_ref().map_or("", |platform| &platform.variant);
+    let exact = |descriptor: &&Descriptor| {
+        let variant = descriptor.platform.as_ref().map_or("", |platform| &platform.variant);
         variant == wanted.variant || (is_default(variant) && is_default(&wanted.variant))
     };
-    let mut fitting = descriptors.iter().filter(|d| d.runs_on(&wanted.architecture));
+    let mut fitting = descriptors.iter().filter(|descriptor| descriptor.runs_on(&wanted.architecture));
     fitting.clone().find(exact).or_else(|| fitting.next())
 }
 
@@ -207,9 +207,9 @@ impl std::fmt::Display for Platform {
 pub fn platforms(descriptors: &[Descriptor]) -> String {
     let names: Vec<String> = descriptors
         .iter()
-        .filter_map(|d| d.platform.as_ref())
+        .filter_map(|descriptor| descriptor.platform.as_ref())
         .take(20)
-        .map(|p| format!("{}/{}", p.os, p.architecture))
+        .map(|platform| format!("{}/{}", platform.os, platform.architecture))
         .collect();
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }

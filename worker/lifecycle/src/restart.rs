@@ -176,7 +176,7 @@ mod tests {
         let mut delay = next(None, Duration::ZERO);
         let mut seen = Vec::new();
         for _ in 0..12 {
-            seen.extend(delay.map(|d| d.as_millis()));
+            seen.extend(delay.map(|delay| delay.as_millis()));
             delay = next(delay, Duration::from_secs(1));
         }
         assert_eq!(seen, [100, 200, 400, 800, 1600, 3200, 6400, 12_800, 25_600, 51_200, 60_000, 60_000]);

@@ -37,17 +37,17 @@ fn parse_parameters(text: &str) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
     let mut rest = text.chars().peekable();
     loop {
-        let name: String = std::iter::from_fn(|| rest.next_if(|c| *c != '=')).collect();
+        let name: String = std::iter::from_fn(|| rest.next_if(|character| *character != '=')).collect();
         if rest.next().is_none() {
             return found;
         }
         let mut value = String::new();
         if rest.next_if_eq(&'"').is_some() {
-            while let Some(c) = rest.next().filter(|c| *c != '"') {
+            while let Some(c) = rest.next().filter(|character| *character != '"') {
                 value.extend(if c == '\\' { rest.next() } else { Some(c) });
             }
         }
-        value.extend(std::iter::from_fn(|| rest.next_if(|c| *c != ',')));
+        value.extend(std::iter::from_fn(|| rest.next_if(|character| *character != ',')));
         rest.next();
         found.insert(name.trim().to_ascii_lowercase(), value.trim().to_owned());
     }

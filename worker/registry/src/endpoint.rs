@@ -82,7 +82,10 @@ mod tests {
         };
         let urls = |registry, pull| -> Vec<String> {
             let endpoints = endpoints(registry, &settings, pull);
-            endpoints.into_iter().map(|e| format!("{}{}", e.url, if e.verify { "" } else { " unverified" })).collect()
+            endpoints
+                .into_iter()
+                .map(|endpoint| format!("{}{}", endpoint.url, if endpoint.verify { "" } else { " unverified" }))
+                .collect()
         };
         assert_eq!(
             urls("docker.io", true),

@@ -142,7 +142,7 @@ impl Session {
     /// The URL of `/v2/` and `path`.
     pub(crate) fn url(&self, path: &str) -> Result<Url> {
         let text = format!("{}/v2/{path}", self.endpoint.url);
-        Url::parse(&text).map_err(|e| self.invalid(format!("{text} is not an address: {e}")))
+        Url::parse(&text).map_err(|error| self.invalid(format!("{text} is not an address: {error}")))
     }
 
     /// The URL of a path in the repository.
@@ -379,7 +379,7 @@ impl Session {
         let body = self.document(response).await.unwrap_or_default();
         let first = serde_json::from_slice::<Errors>(&body).ok().and_then(|errors| errors.errors.into_iter().next());
         let text = first.map_or_else(|| String::from_utf8_lossy(&body).into_owned(), |detail| detail.message);
-        let text: String = text.trim().chars().filter(|c| !c.is_control()).take(MAX_REASON).collect();
+        let text: String = text.trim().chars().filter(|character| !character.is_control()).take(MAX_REASON).collect();
         if text.is_empty() || text.starts_with('<') { status.to_string() } else { text }
     }
 

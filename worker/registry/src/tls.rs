@@ -39,22 +39,23 @@ pub(crate) fn client(builder: ClientBuilder, endpoint: &Endpoint, settings: &Set
         match extension {
             "crt" => {
                 let authorities = Certificate::from_pem_bundle(&read(&file).map_err(unreadable)?)
-                    .map_err(|e| wrong(format!("{shown} is not a certificate: {}", error::innermost(&e))))?;
+                    .map_err(|error| wrong(format!("{shown} is not a certificate: {}", error::innermost(&error))))?;
                 client = client.tls_certs_merge(authorities);
             }
             "cert" => {
                 let mut pem = read(&file).map_err(unreadable)?;
                 pem.push(b'\n');
                 pem.extend(read(&file.with_extension("key")).map_err(unreadable)?);
-                let identity = Identity::from_pem(&pem)
-                    .map_err(|e| wrong(format!("{shown} and its key can't be used: {}", error::innermost(&e))))?;
+                let identity = Identity::from_pem(&pem).map_err(|error| {
+                    wrong(format!("{shown} and its key can't be used: {}", error::innermost(&error)))
+                })?;
                 client = client.identity(identity);
             }
             _ => {}
         }
     }
-    client.build().map_err(|e| {
-        wrong(format!("{}; install the package ca-certificates if this system has none", error::innermost(&e)))
+    client.build().map_err(|error| {
+        wrong(format!("{}; install the package ca-certificates if this system has none", error::innermost(&error)))
     })
 }
 
@@ -78,9 +79,9 @@ fn cannot_read(path: &Path, error: &io::Error) -> io::Error {
 }
 
 fn read(file: &Path) -> io::Result<Vec<u8>> {
-    let size = fs::metadata(file).map_err(|e| cannot_read(file, &e))?.len();
+    let size = fs::metadata(file).map_err(|error| cannot_read(file, &error))?.len();
     if size > MAX_FILE {
         return Err(io::Error::other(format!("{} is larger than a certificate", file.display())));
     }
-    fs::read(file).map_err(|e| cannot_read(file, &e))
+    fs::read(file).map_err(|error| cannot_read(file, &error))
 }

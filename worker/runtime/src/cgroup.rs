@@ -572,7 +572,10 @@ mod tests {
         assert!(!v1.is_unified());
         assert_eq!(v1.hierarchies.len(), 3);
         assert!(!v1.filters_devices(), "the devices controller is not mounted");
-        assert_eq!(v1.controller("cpuacct").map(|h| h.mount.as_path()), Some(Path::new("/sys/fs/cgroup/cpu,cpuacct")));
+        assert_eq!(
+            v1.controller("cpuacct").map(|hierarchy| hierarchy.mount.as_path()),
+            Some(Path::new("/sys/fs/cgroup/cpu,cpuacct"))
+        );
         let hybrid = Cgroups::parse(&format!("{V1}{HYBRID}"));
         assert!(!hybrid.is_unified());
         assert!(
@@ -581,7 +584,7 @@ mod tests {
         );
         let unified = Cgroups::parse(UNIFIED);
         assert!(unified.is_unified());
-        assert!(unified.controller("memory").is_some_and(|h| h.unified));
+        assert!(unified.controller("memory").is_some_and(|hierarchy| hierarchy.unified));
     }
 
     #[test]

@@ -198,7 +198,7 @@ mod tests {
             return Ok(());
         }
         let rules: Vec<DeviceRule> =
-            (0..5000).filter_map(|n| DeviceRule::parse(&format!("c {}:{n} rw", n % 50))).collect();
+            (0..5000).filter_map(|number| DeviceRule::parse(&format!("c {}:{number} rw", number % 50))).collect();
         load(&compile(&rules)).map(drop)
     }
 }

@@ -157,7 +157,8 @@ impl ConfigBuilder {
             let names = [&service.name].into_iter().chain(aliases).chain(groups).map(String::as_str);
             (id == own_id || callers.admits(names)) == only
         };
-        let endpoints = self.services.values().filter(|service| is_listed(service)).flat_map(|s| &s.endpoints);
+        let endpoints =
+            self.services.values().filter(|service| is_listed(service)).flat_map(|service| &service.endpoints);
         Callers { addresses: endpoints.flat_map(|endpoint| endpoint.addresses.values().copied()).collect(), only }
     }
 
@@ -251,15 +252,15 @@ fn network(assigned: &NetworkAssignment, peers: &ById<v1::Node>, facts: &LocalNo
         _ => None,
     });
     let (own, others): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.node_id == facts.node_id.as_str());
-    let peer = |p: &v1::NetworkPeer| {
+    let peer = |assigned: &v1::NetworkPeer| {
         let peer = Peer {
-            underlay: underlay_address(&p.data_path_address, facts.underlay.address)?,
-            balancer: p.balancer.parse().ok()?,
-            tunnel_key: p.tunnel_key.as_ref().try_into().ok(),
-            path_mtu: Some(p.path_mtu).filter(|mtu| *mtu != 0),
-            lost: p.lost,
+            underlay: underlay_address(&assigned.data_path_address, facts.underlay.address)?,
+            balancer: assigned.balancer.parse().ok()?,
+            tunnel_key: assigned.tunnel_key.as_ref().try_into().ok(),
+            path_mtu: Some(assigned.path_mtu).filter(|mtu| *mtu != 0),
+            lost: assigned.lost,
         };
-        Some((p.node_id.clone(), peer))
+        Some((assigned.node_id.clone(), peer))
     };
     let balancer: Ipv4Addr = own.first()?.balancer.parse().ok()?;
     let (home, more): (Vec<Ipv4Net>, Vec<Ipv4Net>) = assigned
@@ -309,7 +310,7 @@ fn service(id: &ServiceId, group: &ServiceGroup, own: IpAddr) -> Option<Service>
         id: id.to_string(),
         name: first.name.clone(),
         networks: assigned.iter().map(reached).collect(),
-        ports: first.all_ports().filter(|p| p.mode() == PublishMode::Ingress).flat_map(on_each_address).collect(),
+        ports: first.all_ports().filter(|port| port.mode() == PublishMode::Ingress).flat_map(on_each_address).collect(),
         endpoints: group.endpoints.values().filter_map(|networks| endpoint(networks, best, own)).collect(),
     })
 }
@@ -385,30 +386,34 @@ fn published(port: &v1::PortConfig, address: Option<IpAddr>) -> Option<Published
     Some(PublishedPort {
         address,
         protocol: skep_engine::protocol(port.protocol()),
-        published: u16::try_from(port.published_port).ok().filter(|p| *p != 0)?,
-        target: u16::try_from(port.target_port).ok().filter(|p| *p != 0)?,
+        published: u16::try_from(port.published_port).ok().filter(|port| *port != 0)?,
+        target: u16::try_from(port.target_port).ok().filter(|port| *port != 0)?,
     })
 }
 
 fn sandbox(assigned: &TaskAssignment, task: &v1::Task) -> Sandbox {
-    let container = assigned.spec.as_ref().and_then(|s| s.container.as_ref());
-    let dns = container.and_then(|c| c.dns.clone()).unwrap_or_default();
-    let given: Vec<SocketAddr> =
-        dns.nameservers.iter().filter_map(|n| n.parse().ok()).map(|ip| SocketAddr::new(ip, 53)).collect();
+    let container = assigned.spec.as_ref().and_then(|spec| spec.container.as_ref());
+    let dns = container.and_then(|container| container.dns.clone()).unwrap_or_default();
+    let given: Vec<SocketAddr> = dns
+        .nameservers
+        .iter()
+        .filter_map(|nameserver| nameserver.parse().ok())
+        .map(|ip| SocketAddr::new(ip, 53))
+        .collect();
     // A task's aliases are names of its service: they resolve to the virtual address, not to this container.
-    let attachment = |n: &v1::TaskNetwork| {
-        let attachment = Attachment { address: n.address.parse().ok()?, mac: None, link: 0, aliases: Vec::new() };
-        Some((n.network_id.clone(), attachment))
+    let attachment = |network: &v1::TaskNetwork| {
+        let attachment = Attachment { address: network.address.parse().ok()?, mac: None, link: 0, aliases: Vec::new() };
+        Some((network.network_id.clone(), attachment))
     };
-    let host_port = |p: &v1::PortConfig| {
-        let PublishedPort { protocol, published, target, .. } = published(p, None)?;
+    let host_port = |port: &v1::PortConfig| {
+        let PublishedPort { protocol, published, target, .. } = published(port, None)?;
         Some(HostPort { protocol, published, target })
     };
     let mut networks: BTreeMap<String, Attachment> = task.networks.iter().filter_map(attachment).collect();
     (0..).zip(networks.values_mut()).for_each(|(link, attachment)| attachment.link = link);
     let unbound = task.host_ports.iter().filter(|port| publishes_ports(task) && !port.is_bound());
     Sandbox {
-        hostname: container.map(|c| crate::translate::container::hostname(task, c)).unwrap_or_default(),
+        hostname: container.map(|container| crate::translate::container::hostname(task, container)).unwrap_or_default(),
         networks,
         host_ports: unbound.filter_map(host_port).collect(),
         gateway: true,
@@ -594,7 +599,10 @@ mod tests {
         let (two, problems) = held.desired(&after, &open);
         assert_eq!(problems.len(), 1, "what is wrong stays named");
         assert_eq!(two, builder().desired(&after, &open).0);
-        assert_eq!(two.services["s"].endpoints.iter().map(|e| e.ready).collect::<Vec<_>>(), [true, false]);
+        assert_eq!(
+            two.services["s"].endpoints.iter().map(|endpoint| endpoint.ready).collect::<Vec<_>>(),
+            [true, false]
+        );
         assert!(Arc::ptr_eq(&one.services["other"], &two.services["other"]));
         assert!(Arc::ptr_eq(&one.networks["n"], &two.networks["n"]));
         assert!(Arc::ptr_eq(&one.attachments["a"], &two.attachments["a"]));

@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn each_peer_has_one_source_which_survives_a_restart() -> std::io::Result<()> {
         let dir = tempfile::tempdir()?;
-        let (file, address) = (dir.path().join("sources"), |n| IpAddr::from([192, 0, 2, n]));
+        let (file, address) = (dir.path().join("sources"), |number| IpAddr::from([192, 0, 2, number]));
         let sources = PeerSources::load(file.clone());
         for (id, source) in [("direct", 1), ("translated", 11), ("translated", 12), ("on-no-network", 13)] {
             sources.set(NodeId::new(id), address(source));

@@ -40,7 +40,7 @@ impl Statuses {
         state.latest.insert(task_id.to_owned(), status);
         state.unsent.insert(task_id.to_owned());
         drop(state);
-        self.changes.send_modify(|n| *n += 1);
+        self.changes.send_modify(|count| *count += 1);
     }
 
     /// The latest status of a task.
@@ -60,7 +60,7 @@ impl Statuses {
         let mut state = self.state.lock();
         state.unsent = state.latest.keys().cloned().collect();
         drop(state);
-        self.changes.send_modify(|n| *n += 1);
+        self.changes.send_modify(|count| *count += 1);
     }
 
     /// Returns up to `limit` unreported statuses, and marks them as reported. If sending fails, call

@@ -99,7 +99,7 @@ pub(crate) fn on_host_network(task: &TaskAssignment) -> bool {
 
 /// The container's specification.
 pub(crate) fn spec(task: &TaskAssignment) -> Option<&ContainerSpec> {
-    task.spec.as_ref().and_then(|s| s.container.as_ref())
+    task.spec.as_ref().and_then(|spec| spec.container.as_ref())
 }
 
 #[cfg(test)]

@@ -98,7 +98,7 @@ fn placeholders_in_specifications() {
     let expand = |hostname: &str, env: &[&str], task: &Task| {
         let spec = v1::ContainerSpec {
             hostname: hostname.into(),
-            env: env.iter().map(|e| (*e).to_owned()).collect(),
+            env: env.iter().map(|variable| (*variable).to_owned()).collect(),
             ..Default::default()
         };
         template(&spec, task, &assignment, &node)
@@ -110,9 +110,12 @@ fn placeholders_in_specifications() {
     let env = ["A=web-3", "B=plain", "C=x86_64"].map(str::to_owned).to_vec();
     assert_eq!(expanded, Ok(("web-host-1-front".to_owned(), env)));
     let global = Task { slot: 0, ..task.clone() };
-    assert_eq!(expand("s-{{.Task.Slot}}", &[], &global).map(|e| e.0), Ok("s-n1".to_owned()));
+    assert_eq!(expand("s-{{.Task.Slot}}", &[], &global).map(|expanded| expanded.0), Ok("s-n1".to_owned()));
     assert!(expand("", &["A={{.Task.Nonsense}}"], &task).is_err());
-    assert_eq!(expand("", &["A={{name}} {{.Task.Slot}}"], &task).map(|e| e.1), Ok(vec!["A={{name}} 3".to_owned()]));
+    assert_eq!(
+        expand("", &["A={{name}} {{.Task.Slot}}"], &task).map(|expanded| expanded.1),
+        Ok(vec!["A={{name}} 3".to_owned()])
+    );
 }
 
 #[test]

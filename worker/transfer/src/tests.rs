@@ -140,14 +140,14 @@ fn only_changed_blocks_travel() {
     type Change = fn(&Mirror);
     let table: [(&str, Change, u64); 9] = [
         ("nothing", |_| {}, 0),
-        ("a byte", |m| m.file("d/big").write_all_at(b"x", 3 * BLOCK + 1).unwrap(), BLOCK),
-        ("a byte of a small file", |m| m.file("small").write_all_at(b"x", 0).unwrap(), BLOCK),
-        ("appended", |m| m.file("d/big").write_all_at(b"xy", 100 * BLOCK).unwrap(), 2),
-        ("cut", |m| m.file("d/big").set_len(BLOCK + 5).unwrap(), 5),
-        ("renamed", |m| fs::rename(m.path("d/big"), m.path("new")).unwrap(), 0),
-        ("its directory renamed", |m| fs::rename(m.path("d"), m.path("e")).unwrap(), 0),
-        ("a second name", |m| fs::hard_link(m.path("d/big"), m.path("a")).unwrap(), 0),
-        ("a hole", |m| punch(&m.file("d/big"), BLOCK, 2 * BLOCK).unwrap(), 0),
+        ("a byte", |mirror| mirror.file("d/big").write_all_at(b"x", 3 * BLOCK + 1).unwrap(), BLOCK),
+        ("a byte of a small file", |mirror| mirror.file("small").write_all_at(b"x", 0).unwrap(), BLOCK),
+        ("appended", |mirror| mirror.file("d/big").write_all_at(b"xy", 100 * BLOCK).unwrap(), 2),
+        ("cut", |mirror| mirror.file("d/big").set_len(BLOCK + 5).unwrap(), 5),
+        ("renamed", |mirror| fs::rename(mirror.path("d/big"), mirror.path("new")).unwrap(), 0),
+        ("its directory renamed", |mirror| fs::rename(mirror.path("d"), mirror.path("e")).unwrap(), 0),
+        ("a second name", |mirror| fs::hard_link(mirror.path("d/big"), mirror.path("a")).unwrap(), 0),
+        ("a hole", |mirror| punch(&mirror.file("d/big"), BLOCK, 2 * BLOCK).unwrap(), 0),
     ];
     for (what, change, expected) in table {
         let mut mirror = Mirror::new();

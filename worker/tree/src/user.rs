@@ -128,7 +128,7 @@ pub fn resolve(user: &str, groups: &[String], passwd: &[u8], group: &[u8]) -> Re
 
 /// `Some` for a number in range, `None` for a name.
 fn number(text: &str) -> Result<Option<u32>, Error> {
-    if text.is_empty() || !text.bytes().all(|b| b.is_ascii_digit()) {
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Ok(None);
     }
     match text.parse::<u32>() {

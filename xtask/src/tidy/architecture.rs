@@ -11,7 +11,7 @@ pub(super) fn check(world: &World) -> Vec<String> {
     let mut wrong = missing_paths(world, MAP, text.lines().enumerate());
     for krate in &world.crates {
         let on_map =
-            |path: &str| path == krate.dir || path.strip_prefix(&krate.dir).is_some_and(|p| p.starts_with('/'));
+            |path: &str| path == krate.dir || path.strip_prefix(&krate.dir).is_some_and(|rest| rest.starts_with('/'));
         if !text.lines().flat_map(named).any(on_map) {
             wrong.push(format!("{MAP}: crate {} ({}) is missing", krate.name, krate.dir));
         }
@@ -35,7 +35,7 @@ fn missing_paths<'a>(world: &World, file: &str, lines: impl Iterator<Item = (usi
     for (number, line) in lines {
         for path in named(line) {
             let relative = path.trim_end_matches('/');
-            if !world.paths.iter().any(|p| p == relative) {
+            if !world.paths.iter().any(|path| path == relative) {
                 wrong.push(format!("{file}:{}: {path} does not exist", number + 1));
             }
         }
@@ -57,8 +57,9 @@ fn linked(line: &str) -> impl Iterator<Item = &str> {
 }
 
 fn is_path(text: &str) -> bool {
-    let plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-    let begins = text.starts_with(|c: char| c.is_ascii_lowercase() || c == '.') && !text.starts_with("./");
+    let plain = text.chars().all(|character| character.is_ascii_alphanumeric() || "/._-".contains(character));
+    let begins = text.starts_with(|character: char| character.is_ascii_lowercase() || character == '.')
+        && !text.starts_with("./");
     let known = [".rs", ".md", ".toml", ".proto", ".service"].iter().any(|end| text.ends_with(end));
     plain && begins && (text.contains('/') || (known && !text.starts_with('.')))
 }

@@ -233,9 +233,9 @@ const FOR_TESTS: &[&str] = &[
 const ANYTHING: &str = "skep-tests";
 
 pub(super) fn check(world: &World) -> Vec<String> {
-    let ours = |name: &&String| world.crates.iter().any(|c| c.name == **name);
+    let ours = |name: &&String| world.crates.iter().any(|krate| krate.name == **name);
     let mut wrong = Vec::new();
-    for krate in world.crates.iter().filter(|c| c.name != ANYTHING) {
+    for krate in world.crates.iter().filter(|krate| krate.name != ANYTHING) {
         let Some((_, allowed)) = ALLOWED.iter().find(|(name, _)| *name == krate.name) else {
             wrong.push(format!(
                 "{}/Cargo.toml: crate {} is not listed: add its allowed dependencies to xtask/src/tidy/arrows.rs, and the crate to ARCHITECTURE.md",
@@ -275,7 +275,12 @@ mod tests {
         ];
         for (name, dependencies, fine) in table {
             let mut crates = vec![krate(name, "x", dependencies)];
-            crates.extend(dependencies.iter().filter(|d| d.starts_with("skep")).map(|d| krate(d, "y", &[])));
+            crates.extend(
+                dependencies
+                    .iter()
+                    .filter(|dependency| dependency.starts_with("skep"))
+                    .map(|dependency| krate(dependency, "y", &[])),
+            );
             let wrong = check(&world(crates, &[]));
             assert_eq!(wrong.is_empty(), fine, "{name} -> {dependencies:?}: {wrong:?}");
         }
@@ -283,7 +288,7 @@ mod tests {
 
     fn reaches(from: &str, to: &str) -> bool {
         let next = ALLOWED.iter().find(|(name, _)| *name == from).map_or(&[][..], |(_, to)| to);
-        next.iter().any(|n| *n == to || reaches(n, to))
+        next.iter().any(|dependency| *dependency == to || reaches(dependency, to))
     }
 
     #[test]

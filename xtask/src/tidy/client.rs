@@ -19,9 +19,9 @@ const PORTABLE: [&str; 11] = [
 
 pub(super) fn check(world: &World) -> Vec<String> {
     let needs_linux =
-        |name: &&String| !PORTABLE.contains(&name.as_str()) && world.crates.iter().any(|c| c.name == **name);
+        |name: &&String| !PORTABLE.contains(&name.as_str()) && world.crates.iter().any(|krate| krate.name == **name);
     let mut wrong = Vec::new();
-    for krate in world.crates.iter().filter(|c| PORTABLE.contains(&c.name.as_str())) {
+    for krate in world.crates.iter().filter(|krate| PORTABLE.contains(&krate.name.as_str())) {
         for name in
             krate.dependencies.iter().filter(needs_linux).filter(|name| !krate.linux_dependencies.contains(name))
         {

@@ -18,7 +18,7 @@ pub(super) fn check(world: &World) -> Vec<String> {
 }
 
 fn has_vague_parameter(line: &str) -> bool {
-    let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+    let is_separator = |character: char| !character.is_alphanumeric() && character != '_';
     let is_comment = line.trim_start().starts_with("//");
     !is_comment && parameter_lists(line).flat_map(|list| list.split(is_separator)).any(|word| word == VAGUE)
 }

@@ -52,7 +52,9 @@ fn first_names(paths: &str) -> Vec<&str> {
             }
         }
     }
-    let name = |start: usize| paths[start..].trim_start().split(|c: char| !c.is_alphanumeric() && c != '_').next();
+    let name = |start: usize| {
+        paths[start..].trim_start().split(|character: char| !character.is_alphanumeric() && character != '_').next()
+    };
     starts.into_iter().filter_map(name).filter(|name| !name.is_empty()).collect()
 }
 

@@ -103,7 +103,7 @@ fn imports(code: &str) -> Vec<Import> {
             imports.extend(use_tree(tree).into_iter().map(|path| Import { path, is_re_export }));
         }
     }
-    let words = other_code.split(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | ':'));
+    let words = other_code.split(|character: char| !character.is_alphanumeric() && !matches!(character, '_' | ':'));
     let mut inline = Vec::new();
     for (first, rest) in words.filter_map(|word| word.split_once("::")) {
         let mut path = imported_as(&imports, first).cloned().unwrap_or_else(|| vec![first.to_owned()]);

@@ -8,7 +8,9 @@ const LONG: usize = 600;
 pub(super) fn missing(world: &World) -> Vec<String> {
     let files = world.rust().map(|(_, file)| file);
     files
-        .filter(|file| !file.text.lines().find(|line| !line.trim().is_empty()).is_some_and(|l| l.starts_with("//! ")))
+        .filter(|file| {
+            !file.text.lines().find(|line| !line.trim().is_empty()).is_some_and(|line| line.starts_with("//! "))
+        })
         .map(|file| format!("{}: add module documentation (//!): what the module does, and who calls it", file.path))
         .collect()
 }

@@ -57,7 +57,7 @@ mod testing {
         Crate {
             name: name.into(),
             dir: dir.into(),
-            dependencies: dependencies.iter().map(|d| (*d).to_owned()).collect(),
+            dependencies: dependencies.iter().map(|dependency| (*dependency).to_owned()).collect(),
             roots: vec![format!("{dir}/src/lib.rs")],
             ..Crate::default()
         }
@@ -72,7 +72,7 @@ mod testing {
             home: "/home/alice".into(),
             crates,
             paths: paths.collect(),
-            files: files.iter().map(|(p, t)| TextFile { path: (*p).into(), text: (*t).into() }).collect(),
+            files: files.iter().map(|(path, text)| TextFile { path: (*path).into(), text: (*text).into() }).collect(),
         }
     }
 }

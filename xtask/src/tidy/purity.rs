@@ -58,9 +58,10 @@ const IMPURE_WORDS: &[(&str, &str)] = &[
 
 pub(super) fn check(world: &World) -> Vec<String> {
     let mut wrong = Vec::new();
-    for krate in world.crates.iter().filter(|c| PURE.contains(&c.name.as_str())) {
-        let outside = krate.dependencies.iter().filter(|d| !world.crates.iter().any(|c| c.name == **d));
-        for dependency in outside.filter(|d| !MAY_USE.contains(&d.as_str())) {
+    for krate in world.crates.iter().filter(|krate| PURE.contains(&krate.name.as_str())) {
+        let outside =
+            krate.dependencies.iter().filter(|dependency| !world.crates.iter().any(|krate| krate.name == **dependency));
+        for dependency in outside.filter(|dependency| !MAY_USE.contains(&dependency.as_str())) {
             wrong.push(format!("{}/Cargo.toml: {} is pure and must not depend on {dependency}", krate.dir, krate.name));
         }
     }

@@ -30,7 +30,7 @@ pub(super) fn check(world: &World) -> Vec<String> {
 fn declared_type(line: &str) -> Option<&str> {
     let line = if line.starts_with("pub") { line.split_once(' ')?.1 } else { line };
     let rest = ["struct ", "enum ", "trait "].into_iter().find_map(|keyword| line.strip_prefix(keyword))?;
-    rest.split(|c: char| !c.is_alphanumeric()).next()
+    rest.split(|character: char| !character.is_alphanumeric()).next()
 }
 
 #[cfg(test)]

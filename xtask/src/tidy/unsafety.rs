@@ -10,7 +10,7 @@ const FORBID: &str = "#![forbid(unsafe_code)]";
 
 pub(super) fn check(world: &World) -> Vec<String> {
     let mut wrong = Vec::new();
-    for krate in world.crates.iter().filter(|c| !ALLOWED_CRATES.contains(&c.name.as_str())) {
+    for krate in world.crates.iter().filter(|krate| !ALLOWED_CRATES.contains(&krate.name.as_str())) {
         for root in &krate.roots {
             let text = world.text(root).map(code).unwrap_or_default();
             if !text.lines().any(|line| line.trim() == FORBID) {

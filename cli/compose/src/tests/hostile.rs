@@ -46,11 +46,12 @@ fn a_value_of_any_type_in_any_place_causes_no_panic() {
 #[test]
 fn small_files_that_expand_to_gigabytes_are_refused() {
     let lines = |count: usize, line: &dyn Fn(usize) -> String| (1..count).map(line).collect::<String>();
-    let services = |each: &str| format!("services:\n{}", lines(2000, &|n| format!("  s{n}: {each}\n")));
+    let services = |each: &str| format!("services:\n{}", lines(2000, &|index| format!("  s{index}: {each}\n")));
     let (large, expands) = ("x".repeat(500_000), "expands to more than 64 MiB");
-    let aliases = lines(10, &|n| format!("x-{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(10)));
-    let deep = lines(500, &|n| format!("x-{n}: &a{n} {}*a{}{}\n", "[".repeat(50), n - 1, "]".repeat(50)));
-    let doubling = format!("V0=xx\n{}", lines(64, &|n| format!("V{n}=$V{0}$V{0}\n", n - 1)));
+    let aliases = lines(10, &|index| format!("x-{index}: &a{index} [{}]\n", format!("*a{},", index - 1).repeat(10)));
+    let deep =
+        lines(500, &|index| format!("x-{index}: &a{index} {}*a{}{}\n", "[".repeat(50), index - 1, "]".repeat(50)));
+    let doubling = format!("V0=xx\n{}", lines(64, &|index| format!("V{index}=$V{0}$V{0}\n", index - 1)));
     for (text, other, expected) in [
         (format!("x-0: &a0 x\n{aliases}"), String::new(), expands),
         (format!("x-0: &a0 x\n{deep}"), String::new(), "more than 64 nested levels"),
@@ -73,7 +74,10 @@ fn small_files_that_expand_to_gigabytes_are_refused() {
             expands,
         ),
         (
-            format!("secrets:\n{}services: {{}}", lines(2000, &|n| format!("  s{n}: {{ file: other.yaml }}\n"))),
+            format!(
+                "secrets:\n{}services: {{}}",
+                lines(2000, &|index| format!("  s{index}: {{ file: other.yaml }}\n"))
+            ),
             large.clone(),
             expands,
         ),

@@ -155,8 +155,9 @@ fn unpack(tar: impl Read, inside: &str, target: &Path) -> Result<()> {
         );
     }
     let name = inside.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
-    let temporary =
-        tempfile::tempdir_in(target.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new(".")))?;
+    let temporary = tempfile::tempdir_in(
+        target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")),
+    )?;
     extract(tar, temporary.path())?;
     let from = if [".", ""].contains(&name) { temporary.path().to_owned() } else { temporary.path().join(name) };
     // The user may have named a symbolic link to a directory. Links below it are never followed.

@@ -44,7 +44,8 @@ pub(super) fn images(engine: &Engine, data_dir: &Path) -> Result<()> {
 /// The images that have a name or a container. Others are steps of builds.
 pub(super) fn used_images(engine: &Engine) -> Result<Vec<skep_migrate::Result<Image>>> {
     let containers = engine.containers()?;
-    let is_used = |image: &Image| !image.names.is_empty() || containers.iter().any(|c| c.image == image.id);
+    let is_used =
+        |image: &Image| !image.names.is_empty() || containers.iter().any(|container| container.image == image.id);
     Ok(engine.images()?.into_iter().filter(|image| image.as_ref().map_or(true, is_used)).collect())
 }
 

@@ -264,7 +264,7 @@ mod tests {
     async fn list_entries_are_added_or_replaced_by_key() {
         let client = Client::new(skep_client::NodeAddress::parse("unix:///nowhere", None).unwrap());
         let mut spec = ServiceSpec::default();
-        let strings = |items: &[&str]| items.iter().map(|i| (*i).to_owned()).collect::<Vec<_>>();
+        let strings = |items: &[&str]| items.iter().map(|item| (*item).to_owned()).collect::<Vec<_>>();
         let first = Lists {
             process: ProcessLists {
                 env: strings(&["A=1", "B=2"]),

@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn the_lines_of_a_config_that_differ_are_shown() {
-        let many = (0..20).map(|n| n.to_string()).collect::<Vec<_>>().join("\n");
+        let many = (0..20).map(|number| number.to_string()).collect::<Vec<_>>().join("\n");
         let shown =
             |old: &str, new: &str| different_lines(old, new).iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(shown("a\nb\n", "a\nc\n"), ["- b", "+ c"]);

@@ -31,7 +31,7 @@ impl ServerAddress {
             bail!("write it like ssh://root@203.0.113.5 or ssh://root@server:2222");
         };
         let name = port.map_or_else(|| host.clone(), |port| format!("{host}-{port}"));
-        let name = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c), "-");
+        let name = name.replace(|character: char| !character.is_ascii_alphanumeric() && !"._".contains(character), "-");
         Ok(Self {
             url: text.trim_end_matches('/').to_owned(),
             target: user.map_or_else(|| host.clone(), |user| format!("{user}@{host}")),

@@ -105,8 +105,9 @@ pub(crate) struct InspectArgs {
 pub(crate) async fn inspect(client: &Client, args: InspectArgs) -> Result<()> {
     let (mut found, mut failed) = (Vec::new(), Vec::new());
     'names: for name in &args.names {
-        for kind in
-            ObjectKind::ALL.into_iter().filter(|kind| args.kind.as_deref().is_none_or(|k| k == kind.to_string()))
+        for kind in ObjectKind::ALL
+            .into_iter()
+            .filter(|kind| args.kind.as_deref().is_none_or(|wanted| wanted == kind.to_string()))
         {
             match client.system().inspect(kind, name, args.size).await {
                 Ok(object) => {

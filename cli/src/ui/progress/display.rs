@@ -179,7 +179,9 @@ mod tests {
         {
             let mut display = in_pipe(output);
             // The second answer of the node with the same state prints nothing.
-            for status in [status(0, 2, &preparing), status(1, 2, &failing), converged].iter().flat_map(|s| [*s, *s]) {
+            for status in
+                [status(0, 2, &preparing), status(1, 2, &failing), converged].iter().flat_map(|state| [*state, *state])
+            {
                 lines.extend(display.reasons(status, None));
                 lines.extend(display.show(status));
             }

@@ -115,7 +115,8 @@ fn fit(columns: &[&Column], natural: &[usize], limit: usize) -> Vec<usize> {
     // Essential columns are cut below their minimum only if nothing else helps.
     for floor in [shortened, vec![1; columns.len()]] {
         while total(&widths, NARROW_GAP) > limit
-            && let Some(widest) = (0..widths.len()).filter(|i| widths[*i] > floor[*i]).max_by_key(|i| widths[*i])
+            && let Some(widest) =
+                (0..widths.len()).filter(|column| widths[*column] > floor[*column]).max_by_key(|column| widths[*column])
         {
             widths[widest] -= 1;
         }

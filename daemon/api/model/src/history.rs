@@ -102,8 +102,9 @@ pub struct ServiceHistory {
 impl ServiceHistory {
     /// The mean time from a request to its status, in seconds. A period without requests has no value.
     pub fn latency(&self) -> Series {
-        let mean =
-            |(waiting, requests): (&Option<f32>, &Option<f32>)| Some((*waiting)? / requests.filter(|n| *n > 0.0)?);
+        let mean = |(waiting, requests): (&Option<f32>, &Option<f32>)| {
+            Some((*waiting)? / requests.filter(|count| *count > 0.0)?)
+        };
         Series(self.waiting.0.iter().zip(&self.requests.0).map(mean).collect())
     }
 }

@@ -352,7 +352,8 @@ fn answer(
             _ => summary(failures, format),
         }
     }));
-    let body = Body::from_stream(frames.filter(|b| std::future::ready(!b.is_empty())).map(Ok::<_, std::io::Error>));
+    let body =
+        Body::from_stream(frames.filter(|frame| std::future::ready(!frame.is_empty())).map(Ok::<_, std::io::Error>));
     ([(header::CONTENT_TYPE, media_type(version, format.framing == Framing::Raw))], body).into_response()
 }
 
@@ -389,7 +390,8 @@ fn render(
             out[start..content].copy_from_slice(&header);
         }
     }
-    let failures = batch.failures.iter().map(|f| format!("task {}: {}", f.task_id, f.message)).collect();
+    let failures =
+        batch.failures.iter().map(|failure| format!("task {}: {}", failure.task_id, failure.message)).collect();
     (Bytes::from(out), failures)
 }
 

@@ -98,14 +98,14 @@ pub(crate) async fn list(
             stored.filter(|image| image.layers.starts_with(&base.layers) && image.history.starts_with(&base.history));
         ancestors.extend(derived.map(|image| image.id));
     }
-    containers.retain(|c| {
-        (all || c.status.state.runs() || c.status.state == ContainerState::Restarting)
-            && created.contains(&c.record.created_ns)
-            && is_task.is_none_or(|wanted| wanted == c.labels.contains_key(TASK_LABEL))
-            && (ancestors.contains(&c.record.image_id) || matches_ancestor(c, &filters))
-            && matches_filters(c, &filters)
+    containers.retain(|container| {
+        (all || container.status.state.runs() || container.status.state == ContainerState::Restarting)
+            && created.contains(&container.record.created_ns)
+            && is_task.is_none_or(|wanted| wanted == container.labels.contains_key(TASK_LABEL))
+            && (ancestors.contains(&container.record.image_id) || matches_ancestor(container, &filters))
+            && matches_filters(container, &filters)
     });
-    containers.sort_by_key(|c| std::cmp::Reverse(c.record.created_ns));
+    containers.sort_by_key(|container| std::cmp::Reverse(container.record.created_ns));
     if let Some(limit) = limit {
         containers.truncate(limit);
     }
@@ -122,7 +122,8 @@ pub(crate) async fn list(
 /// keep the name, because they use their image by digest.
 async fn show_moved_names(images: &Images, containers: &mut [Container]) {
     let mut meant: BTreeMap<String, Option<String>> = BTreeMap::new();
-    let by_name = |c: &&mut Container| !c.image.contains('@') && !c.labels.contains_key(TASK_LABEL);
+    let by_name =
+        |container: &&mut Container| !container.image.contains('@') && !container.labels.contains_key(TASK_LABEL);
     for container in containers.iter_mut().filter(by_name) {
         if !meant.contains_key(&container.image) {
             let found = images.inspect(&container.image).await;
@@ -146,8 +147,8 @@ fn created(all: &[Container], filters: &Filters) -> Result<std::ops::Range<i64>,
     let time = |filter: &str| {
         let Some(name) = filters.get(filter).first() else { return Ok(None) };
         // A name such as `db` may also be the beginning of another container's id.
-        let named = all.iter().find(|c| c.record.name == name.trim_start_matches('/'));
-        let found = named.or_else(|| all.iter().find(|c| c.record.id.starts_with(name.as_str())));
+        let named = all.iter().find(|container| container.record.name == name.trim_start_matches('/'));
+        let found = named.or_else(|| all.iter().find(|container| container.record.id.starts_with(name.as_str())));
         let found = found.map(|container| Some(container.record.created_ns));
         found.ok_or_else(|| ApiError::not_found(format!("No such container: {name}")))
     };
@@ -170,11 +171,13 @@ fn matches_filters(container: &Container, filters: &Filters) -> bool {
         && (filters.pattern("name", &container.record.name) || filters.pattern("name", &format!("/{}", container.record.name)))
         && filters.exact("status", state_name(container.status.state))
         && filters.any("exited", |code| container.status.state == ContainerState::Exited && code == container.status.exit_code.to_string())
-        && filters.any("network", |wanted| container.networks.iter().any(|n| n.id.starts_with(wanted) || n.name == wanted))
+        && filters.any("network", |wanted| {
+            container.networks.iter().any(|network| network.id.starts_with(wanted) || network.name == wanted)
+        })
         && filters.labels("label", &container.labels)
         && filters.exact("health", container.status.health.as_ref().map_or("none", |health| health.status.word()))
         && filters.any("volume", |wanted| {
-            container.mounts.iter().any(|m| m.mount.source == wanted || m.mount.target == wanted)
+            container.mounts.iter().any(|mount| mount.mount.source == wanted || mount.mount.target == wanted)
         })
         && filters.any("publish", |wanted| has_port(container, wanted, |port| port.published_port))
         && filters.any("expose", |wanted| has_port(container, wanted, |port| port.target_port))
@@ -379,7 +382,10 @@ fn health(health: &Health) -> Value {
 }
 
 fn full(container: &Container, image: &ImageConfig) -> Value {
-    let (path, args) = container.command.split_first().map_or((String::new(), &[][..]), |(p, a)| (p.clone(), a));
+    let (path, args) = container
+        .command
+        .split_first()
+        .map_or((String::new(), &[][..]), |(program, arguments)| (program.clone(), arguments));
     let first = container.networks.first().cloned().unwrap_or_default();
     let paused = container.status.state == ContainerState::Paused;
     let restarting = container.status.state == ContainerState::Restarting;

@@ -33,11 +33,14 @@ pub(crate) fn spec_in(mut model: models::SwarmSpec) -> Result<v1::ClusterSpec, E
     let given = write(&model);
     let raft = model.raft.unwrap_or_default();
     let ca = model.ca_config.unwrap_or_default();
-    let limit = model.orchestration.and_then(|o| o.task_history_retention_limit);
+    let limit = model.orchestration.and_then(|orchestration| orchestration.task_history_retention_limit);
     let spec = v1::ClusterSpec {
         annotations: annotations(model.name, model.labels),
         task_history_limit: limit.and_then(|limit| u32::try_from(limit).ok()),
-        heartbeat_ns: duration("Dispatcher.HeartbeatPeriod", model.dispatcher.and_then(|d| d.heartbeat_period))?,
+        heartbeat_ns: duration(
+            "Dispatcher.HeartbeatPeriod",
+            model.dispatcher.and_then(|dispatcher| dispatcher.heartbeat_period),
+        )?,
         certificate_expiry_ns: duration("CAConfig.NodeCertExpiry", ca.node_cert_expiry)?,
         auto_lock: model.encryption_config.and_then(|config| config.auto_lock_managers).unwrap_or(false),
         snapshot_interval: raft.snapshot_interval.unwrap_or(0),
@@ -121,8 +124,10 @@ pub(crate) fn cluster_out(cluster: &v1::Cluster, tokens: bool) -> Value {
         data_path_port: Some(cluster.data_path_port),
         default_addr_pool: Some(cluster.default_address_pools.clone()),
         subnet_size: Some(cluster.subnet_size),
-        join_tokens: given
-            .map(|t| models::JoinTokens { worker: Some(t.worker.clone()), manager: Some(t.manager.clone()) }),
+        join_tokens: given.map(|tokens| models::JoinTokens {
+            worker: Some(tokens.worker.clone()),
+            manager: Some(tokens.manager.clone()),
+        }),
     });
     if let Some(members) = value.as_object_mut()
         && !tokens

@@ -55,7 +55,7 @@ pub(super) fn check_image(image: &str) -> Result<(), Error> {
         return Err(Error::value(FIELD, "an image reference has to be given"));
     }
     let digits = image.strip_prefix("sha256:").unwrap_or(image);
-    let id = digits.len() == 64 && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    let id = digits.len() == 64 && digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     match skep_image::Reference::parse(image) {
         Err(error) if !id => Err(Error::value(FIELD, error.to_string())),
         _ => Ok(()),
@@ -139,7 +139,7 @@ pub(super) fn mount_in(model: models::Mount) -> Result<v1::Mount, Error> {
         source: model.source.unwrap_or_default(),
         target,
         read_only: model.read_only.unwrap_or(false),
-        propagation: bind.propagation.map(|p| p.to_string()).unwrap_or_default(),
+        propagation: bind.propagation.map(|propagation| propagation.to_string()).unwrap_or_default(),
         tmpfs_size_bytes: tmpfs.size_bytes.unwrap_or(0),
         tmpfs_mode: mode,
         tmpfs_exec,
@@ -233,22 +233,22 @@ fn secret_in(model: models::TaskSpecContainerSpecSecrets) -> v1::SecretReference
     v1::SecretReference {
         secret_id: model.secret_id.unwrap_or_default(),
         secret_name: model.secret_name.unwrap_or_default(),
-        file: model.file.map(|f| v1::FileTarget {
-            name: f.name.unwrap_or_default(),
-            uid: f.uid.unwrap_or_default(),
-            gid: f.gid.unwrap_or_default(),
-            mode: f.mode.unwrap_or(0),
+        file: model.file.map(|file| v1::FileTarget {
+            name: file.name.unwrap_or_default(),
+            uid: file.uid.unwrap_or_default(),
+            gid: file.gid.unwrap_or_default(),
+            mode: file.mode.unwrap_or(0),
         }),
     }
 }
 
 fn secret_out(secret: &v1::SecretReference) -> models::TaskSpecContainerSpecSecrets {
     models::TaskSpecContainerSpecSecrets {
-        file: secret.file.as_ref().map(|f| models::TaskSpecContainerSpecFile {
-            name: Some(f.name.clone()),
-            uid: Some(f.uid.clone()),
-            gid: Some(f.gid.clone()),
-            mode: Some(f.mode),
+        file: secret.file.as_ref().map(|file| models::TaskSpecContainerSpecFile {
+            name: Some(file.name.clone()),
+            uid: Some(file.uid.clone()),
+            gid: Some(file.gid.clone()),
+            mode: Some(file.mode),
         }),
         secret_id: Some(secret.secret_id.clone()),
         secret_name: Some(secret.secret_name.clone()),
@@ -259,22 +259,22 @@ fn config_in(model: models::TaskSpecContainerSpecConfigs) -> v1::ConfigReference
     v1::ConfigReference {
         config_id: model.config_id.unwrap_or_default(),
         config_name: model.config_name.unwrap_or_default(),
-        file: model.file.map(|f| v1::FileTarget {
-            name: f.name.unwrap_or_default(),
-            uid: f.uid.unwrap_or_default(),
-            gid: f.gid.unwrap_or_default(),
-            mode: f.mode.unwrap_or(0),
+        file: model.file.map(|file| v1::FileTarget {
+            name: file.name.unwrap_or_default(),
+            uid: file.uid.unwrap_or_default(),
+            gid: file.gid.unwrap_or_default(),
+            mode: file.mode.unwrap_or(0),
         }),
     }
 }
 
 fn config_out(config: &v1::ConfigReference) -> models::TaskSpecContainerSpecConfigs {
     models::TaskSpecContainerSpecConfigs {
-        file: config.file.as_ref().map(|f| models::TaskSpecContainerSpecFile1 {
-            name: Some(f.name.clone()),
-            uid: Some(f.uid.clone()),
-            gid: Some(f.gid.clone()),
-            mode: Some(f.mode),
+        file: config.file.as_ref().map(|file| models::TaskSpecContainerSpecFile1 {
+            name: Some(file.name.clone()),
+            uid: Some(file.uid.clone()),
+            gid: Some(file.gid.clone()),
+            mode: Some(file.mode),
         }),
         runtime: None,
         config_id: Some(config.config_id.clone()),

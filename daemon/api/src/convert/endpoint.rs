@@ -112,7 +112,7 @@ pub(super) fn out(endpoint: Option<&v1::Endpoint>, spec: Option<&v1::ServiceSpec
         })
         .collect();
     Endpoint {
-        spec: endpoint.spec.as_ref().or(spec.and_then(|s| s.endpoint.as_ref())).map(spec_out).unwrap_or_default(),
+        spec: endpoint.spec.as_ref().or(spec.and_then(|spec| spec.endpoint.as_ref())).map(spec_out).unwrap_or_default(),
         ports: ports_of(endpoint, spec).map(published_out).collect(),
         virtual_ips,
     }

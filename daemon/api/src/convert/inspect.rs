@@ -314,7 +314,8 @@ mod tests {
     #[test]
     fn values_of_the_image_complete_those_of_the_container() {
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
-        let labels = |labels: &[(&str, &str)]| labels.iter().map(|(a, b)| ((*a).into(), (*b).into())).collect();
+        let labels =
+            |labels: &[(&str, &str)]| labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
         let image = ImageConfig {
             entrypoint: Some(texts(&["/entry"])),
             cmd: Some(texts(&["default"])),

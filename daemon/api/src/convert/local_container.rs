@@ -37,7 +37,7 @@ pub fn from_model(name: &str, mut body: models::ContainerCreateBody) -> Result<L
     // The caller adds these mounts.
     host.volumes_from = None;
     let config = only_shown(&mut body);
-    let mut endpoints = body.networking_config.take().and_then(|c| c.endpoints_config).unwrap_or_default();
+    let mut endpoints = body.networking_config.take().and_then(|config| config.endpoints_config).unwrap_or_default();
     let network = host.network_mode.take();
     let network_container = network.as_deref().and_then(|mode| mode.strip_prefix("container:")).map(str::to_owned);
     let (network_mode, network) = match body.network_disabled.take() {
@@ -73,7 +73,7 @@ pub fn from_model(name: &str, mut body: models::ContainerCreateBody) -> Result<L
         log_driver: host
             .log_config
             .take()
-            .filter(|c| c.typ.is_some())
+            .filter(|config| config.typ.is_some())
             .map(|config| v1::Driver { name: config.typ.unwrap_or_default(), options: map_in(config.config) }),
         network_mode: network_mode.into(),
         network_container: network_container.unwrap_or_default(),
@@ -513,8 +513,8 @@ mod tests {
     use super::*;
 
     fn convert(body: serde_json::Value) -> Result<LocalContainer, String> {
-        let model = serde_json::from_value(body).map_err(|e| e.to_string())?;
-        from_model("web", model).map_err(|e| e.to_string())
+        let model = serde_json::from_value(body).map_err(|error| error.to_string())?;
+        from_model("web", model).map_err(|error| error.to_string())
     }
 
     #[test]

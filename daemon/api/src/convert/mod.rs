@@ -83,7 +83,7 @@ pub(super) fn map_in(map: Option<HashMap<String, String>>) -> BTreeMap<String, S
 }
 
 fn map_out(map: &BTreeMap<String, String>) -> HashMap<String, String> {
-    map.iter().map(|(k, v)| (k.clone(), v.clone())).collect()
+    map.iter().map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
 fn some_map(map: &BTreeMap<String, String>) -> Option<HashMap<String, String>> {
@@ -119,11 +119,11 @@ fn version(meta: Option<&v1::Meta>) -> Option<models::ObjectVersion> {
 }
 
 fn created(meta: Option<&v1::Meta>) -> Option<String> {
-    Some(rfc3339(meta.map_or(0, |m| m.created_ns)))
+    Some(rfc3339(meta.map_or(0, |meta| meta.created_ns)))
 }
 
 fn updated(meta: Option<&v1::Meta>) -> Option<String> {
-    Some(rfc3339(meta.map_or(0, |m| m.updated_ns)))
+    Some(rfc3339(meta.map_or(0, |meta| meta.updated_ns)))
 }
 
 fn annotations(name: Option<String>, labels: Option<HashMap<String, String>>) -> Option<v1::Annotations> {
@@ -131,11 +131,11 @@ fn annotations(name: Option<String>, labels: Option<HashMap<String, String>>) ->
 }
 
 fn name_of(annotations: Option<&v1::Annotations>) -> Option<String> {
-    Some(annotations.map(|a| a.name.clone()).unwrap_or_default())
+    Some(annotations.map(|annotations| annotations.name.clone()).unwrap_or_default())
 }
 
 fn labels_of(annotations: Option<&v1::Annotations>) -> Option<HashMap<String, String>> {
-    Some(annotations.map(|a| map_out(&a.labels)).unwrap_or_default())
+    Some(annotations.map(|annotations| map_out(&annotations.labels)).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -94,7 +94,7 @@ fn request_model(spec: &v1::NetworkSpec) -> models::NetworkCreateRequest {
         ipam: spec.ipam.as_ref().map(ipam_out),
         enable_ipv4: Some(!spec.ipv6_only),
         enable_ipv6: Some(spec.ipv6),
-        options: spec.driver.as_ref().and_then(|d| some_map(&d.options)),
+        options: spec.driver.as_ref().and_then(|driver| some_map(&driver.options)),
         labels: some_map(&annotations.labels),
         ..Default::default()
     }
@@ -143,7 +143,7 @@ fn ipv6_config(ipv6: &v1::Ipv6, subnet: &str, gateway: &str) -> models::IpamConf
 pub fn network_out(network: &v1::Network) -> Value {
     let spec = network.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.clone().unwrap_or_default();
-    let mut options = spec.driver.as_ref().map(|d| d.options.clone()).unwrap_or_default();
+    let mut options = spec.driver.as_ref().map(|driver| driver.options.clone()).unwrap_or_default();
     if network.vni != 0 {
         options.insert(VNI_OPTION.to_owned(), network.vni.to_string());
     }
@@ -168,7 +168,7 @@ pub fn network_out(network: &v1::Network) -> Value {
     let mut value = write(&models::NetworkInspect {
         name: Some(annotations.name),
         id: Some(network.id.clone()),
-        created: Some(rfc3339(network.meta.as_ref().map_or(0, |m| m.created_ns))),
+        created: Some(rfc3339(network.meta.as_ref().map_or(0, |meta| meta.created_ns))),
         scope: Some("swarm".to_owned()),
         driver: Some(driver_of(&spec)),
         enable_ipv4: Some(!spec.ipv6_only),

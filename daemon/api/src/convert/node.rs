@@ -39,7 +39,7 @@ pub(crate) fn spec_in(model: models::NodeSpec) -> Result<v1::NodeSpec, Error> {
 
 fn spec_model(spec: &v1::NodeSpec) -> models::NodeSpec {
     models::NodeSpec {
-        name: name_of(spec.annotations.as_ref()).filter(|n| !n.is_empty()),
+        name: name_of(spec.annotations.as_ref()).filter(|name| !name.is_empty()),
         labels: Some(map_out(&spec.shown_labels())),
         role: Some(match spec.role() {
             v1::Role::Worker => models::NodeSpecRoleEnum::WORKER,

@@ -42,7 +42,7 @@ fn decode(data: Option<&str>) -> Result<Bytes, Error> {
         .decode(data)
         .or_else(|_| URL_SAFE.decode(data))
         .map(Bytes::from)
-        .map_err(|e| Error::value("Data", format!("invalid base64: {e}")))
+        .map_err(|error| Error::value("Data", format!("invalid base64: {error}")))
 }
 
 fn secret_model(spec: &v1::SecretSpec) -> models::SecretSpec {

@@ -39,7 +39,7 @@ fn normalised(mut model: models::ServiceSpec) -> models::ServiceSpec {
     // The order of networks has no meaning.
     task.networks.iter_mut().for_each(|networks| networks.sort_by_key(task_spec::is_bridge));
     let container = task.container_spec.as_mut();
-    for mount in container.and_then(|c| c.mounts.as_mut()).into_iter().flatten() {
+    for mount in container.and_then(|container| container.mounts.as_mut()).into_iter().flatten() {
         // Consistency modes are for Docker Desktop.
         mount.consistency = None;
         // Stack files with `volumes: [data]` mean a volume without a name.
@@ -66,7 +66,7 @@ fn from_model(model: models::ServiceSpec) -> Result<v1::ServiceSpec, Error> {
         task: Some(task_spec::from_model(model.task_template.unwrap_or_default())?),
         mode: Some(mode_in(model.mode.unwrap_or_default())?),
         update: model.update_config.map(update_in).transpose()?,
-        rollback: model.rollback_config.and_then(|r| same_content(&r)).map(update_in).transpose()?,
+        rollback: model.rollback_config.and_then(|rollback| same_content(&rollback)).map(update_in).transpose()?,
         endpoint,
     })
 }
@@ -79,7 +79,7 @@ pub fn spec_out(spec: &v1::ServiceSpec) -> models::ServiceSpec {
         task_template: Some(spec.task.as_ref().map(task_spec::to_model).unwrap_or_default()),
         mode: Some(mode_out(spec.mode.as_ref())),
         update_config: spec.update.as_ref().map(update_out),
-        rollback_config: spec.rollback.as_ref().and_then(|r| same_content(&update_out(r))),
+        rollback_config: spec.rollback.as_ref().and_then(|rollback| same_content(&update_out(rollback))),
         networks: None,
         endpoint_spec: spec.endpoint.as_ref().map(endpoint::spec_out),
     }
@@ -88,7 +88,7 @@ pub fn spec_out(spec: &v1::ServiceSpec) -> models::ServiceSpec {
 fn mode_in(mode: models::ServiceSpecMode) -> Result<Mode, Error> {
     match (mode.replicated, mode.global, mode.replicated_job, mode.global_job) {
         (replicated, None, None, None) => {
-            let replicas = replicated.and_then(|r| r.replicas).unwrap_or(1);
+            let replicas = replicated.and_then(|replicated| replicated.replicas).unwrap_or(1);
             let replicas = unsigned("Mode.Replicated.Replicas", Some(replicas))?;
             Ok(Mode::Replicated(v1::Replicated { replicas }))
         }
@@ -297,7 +297,7 @@ fn step_out(step: &v1::ScalingStep) -> ScalingStep {
 
 /// The name of a service's mode, as in filters and tables.
 pub fn mode_word(spec: Option<&v1::ServiceSpec>) -> &'static str {
-    match spec.and_then(|s| s.mode.as_ref()) {
+    match spec.and_then(|spec| spec.mode.as_ref()) {
         Some(Mode::Global(_)) => "global",
         Some(Mode::ReplicatedJob(_)) => "replicated-job",
         Some(Mode::GlobalJob(_)) => "global-job",

@@ -11,7 +11,7 @@ use super::{Error, container_spec, map_in, signed, some_each, some_list, some_ma
 const RUNTIME: &str = "container";
 
 pub(super) fn from_model(model: models::TaskSpec) -> Result<v1::TaskSpec, Error> {
-    if let Some(runtime) = model.runtime.filter(|r| r != RUNTIME) {
+    if let Some(runtime) = model.runtime.filter(|runtime| runtime != RUNTIME) {
         return Err(Error::unsupported("TaskTemplate.Runtime", runtime));
     }
     let Some(container) = model.container_spec else {
@@ -84,7 +84,8 @@ fn resources_in(model: models::TaskSpecResources) -> Result<v1::ResourceRequirem
 /// Reserved generic resources: `GPU=2`, or with names `GPU=UUID1`.
 fn generic_in(resources: Option<&models::TaskSpecResources>) -> Result<Vec<v1::GenericResource>, Error> {
     const FIELD: &str = "TaskTemplate.Resources.Reservations.GenericResources";
-    let given = resources.and_then(|r| r.reservations.as_ref()?.generic_resources.clone()).unwrap_or_default();
+    let given =
+        resources.and_then(|resources| resources.reservations.as_ref()?.generic_resources.clone()).unwrap_or_default();
     let resource = |model: models::GenericResourcesInner| {
         let (kind, count, name) = match (model.discrete_resource_spec, model.named_resource_spec) {
             (Some(counted), None) => (counted.kind, counted.value.unwrap_or(0), String::new()),
@@ -165,7 +166,7 @@ fn restart_out(policy: &v1::RestartPolicy) -> models::TaskSpecRestartPolicy {
 
 fn placement_in(model: models::TaskSpecPlacement) -> Result<v1::Placement, Error> {
     let spread = model.preferences.unwrap_or_default().into_iter().map(|preference| {
-        let descriptor = preference.spread.and_then(|s| s.spread_descriptor).unwrap_or_default();
+        let descriptor = preference.spread.and_then(|spread| spread.spread_descriptor).unwrap_or_default();
         let hint = "the only preference is Spread, with a descriptor such as node.labels.zone";
         if descriptor.is_empty() {
             Err(Error::value("TaskTemplate.Placement.Preferences", hint))
@@ -180,7 +181,10 @@ fn placement_in(model: models::TaskSpecPlacement) -> Result<v1::Placement, Error
             .platforms
             .unwrap_or_default()
             .into_iter()
-            .map(|p| v1::Platform { architecture: p.architecture.unwrap_or_default(), os: p.os.unwrap_or_default() })
+            .map(|platform| v1::Platform {
+                architecture: platform.architecture.unwrap_or_default(),
+                os: platform.os.unwrap_or_default(),
+            })
             .collect(),
         max_replicas: unsigned("TaskTemplate.Placement.MaxReplicas", model.max_replicas)?,
     })
@@ -190,8 +194,10 @@ fn placement_out(placement: &v1::Placement) -> models::TaskSpecPlacement {
     let spread = |descriptor: &String| models::TaskSpecPlacementPreferences {
         spread: Some(models::TaskSpecPlacementSpread { spread_descriptor: Some(descriptor.clone()) }),
     };
-    let platform =
-        |p: &v1::Platform| models::Platform { architecture: some_text(&p.architecture), os: some_text(&p.os) };
+    let platform = |platform: &v1::Platform| models::Platform {
+        architecture: some_text(&platform.architecture),
+        os: some_text(&platform.os),
+    };
     models::TaskSpecPlacement {
         constraints: some_list(&placement.constraints),
         preferences: some_each(&placement.spread, spread),

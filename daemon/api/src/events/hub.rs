@@ -146,8 +146,9 @@ impl EventHub {
         let live = BroadcastStream::new(self.sender.subscribe());
         let past: Vec<Event> = history.iter().cloned().collect();
         drop(history);
-        let live =
-            live.take_while(|event| std::future::ready(event.is_ok())).filter_map(|e| std::future::ready(e.ok()));
+        let live = live
+            .take_while(|event| std::future::ready(event.is_ok()))
+            .filter_map(|event| std::future::ready(event.ok()));
         Box::pin(futures::stream::iter(past).chain(live))
     }
 

@@ -61,7 +61,7 @@ pub(crate) async fn list(State(images): State<Images>, params: Params) -> Result
             before.is_none_or(|at| created_ns(image) < at)
                 && since.is_none_or(|at| created_ns(image) > at)
                 && created_ns(image) <= until
-                && dangling.is_none_or(|d| image.references.is_empty() == d)
+                && dangling.is_none_or(|dangling| image.references.is_empty() == dangling)
                 && matches_filters(image, &filters)
         })
         .collect();
@@ -227,7 +227,7 @@ pub(crate) async fn create(
 }
 
 pub(crate) async fn save(State(images): State<Images>, params: Params) -> Result<Response, ApiError> {
-    let names: Vec<String> = params.all("names").flat_map(|n| n.split(',')).map(str::to_owned).collect();
+    let names: Vec<String> = params.all("names").flat_map(|names| names.split(',')).map(str::to_owned).collect();
     if names.is_empty() {
         return Err(ApiError::bad_request("no image is named; give names"));
     }
@@ -328,7 +328,7 @@ pub(crate) async fn prune(State(images): State<Images>, params: Params) -> Resul
         (all || image.references.is_empty())
             && filters.prunes(&image.config.labels)
             && created_ns(image) <= until
-            && !containers.iter().any(|c| c.record.image_id == image.id)
+            && !containers.iter().any(|container| container.record.image_id == image.id)
     };
     let unwanted: Vec<String> = images.list().await?.into_iter().filter(is_unwanted).map(|image| image.id).collect();
     let mut candidates = images.blocking(Store::last_used).await?;

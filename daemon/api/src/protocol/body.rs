@@ -71,8 +71,9 @@ async fn read<T: DeserializeOwned>(request: Request, max_bytes: usize) -> Result
         let text = format!("the request's body is larger than the {} MiB that JSON may have", max_bytes >> 20);
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text)
     };
-    let announced = request.headers().get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse::<u64>().ok());
-    if announced.is_some_and(|n| n > max_bytes as u64) {
+    let announced =
+        request.headers().get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+    if announced.is_some_and(|length| length > max_bytes as u64) {
         discard(request.into_body()).await;
         return Err(too_large());
     }
@@ -82,7 +83,7 @@ async fn read<T: DeserializeOwned>(request: Request, max_bytes: usize) -> Result
         ApiError::new(StatusCode::REQUEST_TIMEOUT, text)
     })?;
     let bytes = read.map_err(|error| {
-        if error.is::<LengthLimitError>() || error.source().is_some_and(|e| e.is::<LengthLimitError>()) {
+        if error.is::<LengthLimitError>() || error.source().is_some_and(|source| source.is::<LengthLimitError>()) {
             too_large()
         } else {
             ApiError::bad_request(format!("the request's body could not be read: {error}"))
@@ -92,7 +93,7 @@ async fn read<T: DeserializeOwned>(request: Request, max_bytes: usize) -> Result
     if bytes.is_empty() {
         return Ok(None);
     }
-    let given = content_type.as_ref().and_then(|v| v.to_str().ok()).unwrap_or_default();
+    let given = content_type.as_ref().and_then(|value| value.to_str().ok()).unwrap_or_default();
     let media = given.split(';').next().unwrap_or_default().trim();
     if !media.is_empty() && !media.eq_ignore_ascii_case("application/json") {
         let text = format!("unsupported Content-Type header ({given}): must be 'application/json'");
@@ -136,7 +137,8 @@ async fn parse(bytes: Bytes) -> Result<Value, ApiError> {
             true => Value::deserialize(&mut serde_json::Deserializer::from_reader(BufReader::new(Checked(&*bytes)))),
             false => Value::deserialize(&mut serde_json::Deserializer::from_slice(&bytes)),
         };
-        let value = value.map_err(|e| ApiError::bad_request(format!("invalid JSON in the request's body: {e}")))?;
+        let value =
+            value.map_err(|error| ApiError::bad_request(format!("invalid JSON in the request's body: {error}")))?;
         match limits::check(&value) {
             Ok(()) => Ok(value),
             Err(why) => Err(ApiError::bad_request(format!("the request is too large: {why}"))),

@@ -48,7 +48,7 @@ pub(crate) fn parse(name: &str, text: &str) -> Result<i64, ApiError> {
 fn unix(text: &str) -> Option<i64> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let seconds: i64 = seconds.parse().ok()?;
-    if fraction.len() > 9 || !fraction.bytes().all(|b| b.is_ascii_digit()) {
+    if fraction.len() > 9 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
     let nanos: i64 = format!("{fraction:0<9}").parse().ok()?;

@@ -32,8 +32,8 @@ impl Filters {
         if text.is_empty() {
             return Ok(Self::default());
         }
-        let raw: BTreeMap<String, Values> = serde_json::from_str(text).map_err(|e| {
-            ApiError::bad_request(format!("invalid filter: the parameter \"filters\" is not a JSON map: {e}"))
+        let raw: BTreeMap<String, Values> = serde_json::from_str(text).map_err(|error| {
+            ApiError::bad_request(format!("invalid filter: the parameter \"filters\" is not a JSON map: {error}"))
         })?;
         let mut filters = BTreeMap::new();
         for (name, values) in raw {
@@ -103,7 +103,7 @@ impl Filters {
     /// Whether the labels match all values of the filter: `name` or `name=value`.
     pub(crate) fn labels(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         self.get(name).iter().all(|wanted| match wanted.split_once('=') {
-            Some((key, value)) => labels.get(key).is_some_and(|v| v == value),
+            Some((key, value)) => labels.get(key).is_some_and(|actual| actual == value),
             None => labels.contains_key(wanted),
         })
     }

@@ -31,7 +31,9 @@ impl UnknownFields {
         }
         let mut fields = self.0.lock();
         if fields.len() < MAX_REPORTED_FIELDS {
-            let visible = field.chars().map(|c| if c.is_ascii_graphic() && c != '"' { c } else { '?' });
+            let visible = field
+                .chars()
+                .map(|character| if character.is_ascii_graphic() && character != '"' { character } else { '?' });
             fields.push(visible.take(MAX_REPORTED_LENGTH).collect());
         }
     }
@@ -118,7 +120,11 @@ impl ValueDeserializer<'_> {
     }
 
     fn items(&self, items: Vec<Value>) -> impl Iterator<Item = Self> {
-        items.into_iter().enumerate().map(|(n, value)| Self { value, path: format!("{}[{n}]", self.path), ..*self })
+        items.into_iter().enumerate().map(|(index, value)| Self {
+            value,
+            path: format!("{}[{index}]", self.path),
+            ..*self
+        })
     }
 
     fn members(&self, members: Map<String, Value>) -> impl Iterator<Item = (String, Self)> {
@@ -262,7 +268,8 @@ mod tests {
         let (spec, warning) = read_service(given).unwrap();
         assert_eq!(spec, json!({ "Mode": { "Replicated": {} } }));
         assert_eq!(warning, r#"299 skep "unknown fields were ignored: Mode.Replicated.Replica?s, Nmae""#);
-        let many: Map<String, Value> = (0..1000).map(|n| (format!("{n}{}", "x".repeat(5000)), json!(1))).collect();
+        let many: Map<String, Value> =
+            (0..1000).map(|number| (format!("{number}{}", "x".repeat(5000)), json!(1))).collect();
         assert!(read_service(Value::Object(many)).unwrap().1.len() < 1000);
     }
 

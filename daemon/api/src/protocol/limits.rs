@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn values_above_a_limit_are_named() {
-        let labels = |count: usize| (0..count).map(|n| (n.to_string(), json!(""))).collect::<Value>();
+        let labels = |count: usize| (0..count).map(|number| (number.to_string(), json!(""))).collect::<Value>();
         for (body, wrong) in [
             (json!({ "Labels": labels(MAX_ENTRIES), "Env": vec!["A=b"; MAX_ENTRIES] }), None),
             (json!({ "Data": "x".repeat(3 << 20) }), None),

@@ -24,7 +24,7 @@ impl std::fmt::Display for ApiVersion {
 impl ApiVersion {
     fn parse(text: &str) -> Option<Self> {
         let (major, minor) = text.split_once('.')?;
-        let digits = |t: &str| !t.is_empty() && t.bytes().all(|b| b.is_ascii_digit());
+        let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         if !digits(major) || !digits(minor) {
             return None;
         }
@@ -49,7 +49,7 @@ pub(crate) fn split(uri: &Uri) -> Result<(ApiVersion, Uri), ApiError> {
             "client version {version} is too new. Maximum supported API version is {MAX_VERSION}"
         )));
     }
-    let query = uri.query().map(|q| format!("?{q}")).unwrap_or_default();
+    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let stripped =
         format!("{rest}{query}").parse().map_err(|_| ApiError::bad_request(format!("invalid path {path:?}")))?;
     Ok((version, stripped))

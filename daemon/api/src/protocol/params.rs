@@ -23,7 +23,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         Query::<Vec<(String, String)>>::try_from_uri(&parts.uri)
             .map(|Query(pairs)| Self(pairs))
-            .map_err(|e| ApiError::bad_request(format!("invalid query: {e}")))
+            .map_err(|error| ApiError::bad_request(format!("invalid query: {error}")))
     }
 }
 

@@ -290,7 +290,7 @@ mod tests {
             image_digest: digest.to_owned(),
             ..v1::ContainerSpec::default()
         };
-        let digest = |n: u8| format!("sha256:{n:064}");
+        let digest = |number: u8| format!("sha256:{number:064}");
         let pinned = format!("docker.io/library/db:2@{}", digest(2));
         let services = [container("other", ""), container("web:latest", &digest(1)), container(&pinned, "")];
         for (image, expected) in [

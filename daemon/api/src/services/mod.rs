@@ -36,7 +36,7 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
     let views = swarm.list_services().await?;
     let networks = networks::by_id(&swarm).await?;
     let chosen = views.iter().filter_map(|view| {
-        let service = view.service.as_ref().filter(|s| matches_filters(s, &filters))?;
+        let service = view.service.as_ref().filter(|service| matches_filters(service, &filters))?;
         let brief = is_brief.then(|| brief(service));
         Some(convert::service::service_out(brief.as_ref().unwrap_or(service), &networks, false, counts.then_some(view)))
     });

@@ -19,8 +19,11 @@ mod tests {
         let names: std::collections::BTreeSet<String> = (0..200).map(|_| from_id(&skep_proto::id::new())).collect();
         assert_eq!(names.len(), 200);
         for name in &names {
-            assert!(name.len() <= 63 && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_'), "{name}");
+            assert!(
+                name.len() <= 63 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'),
+                "{name}"
+            );
         }
-        assert!(names.iter().map(|n| n.split('_').next()).collect::<std::collections::BTreeSet<_>>().len() > 12);
+        assert!(names.iter().map(|name| name.split('_').next()).collect::<std::collections::BTreeSet<_>>().len() > 12);
     }
 }

@@ -72,7 +72,7 @@ pub(crate) async fn join(swarm: Swarm, JsonBody(body): JsonBody<JoinRequest>) ->
     refuse_member(&swarm).await?;
     let request = Join {
         addresses: addresses(body.listen_addr, body.advertise_addr, body.data_path_addr)?,
-        remotes: body.remote_addrs.unwrap_or_default().into_iter().filter(|r| !r.is_empty()).collect(),
+        remotes: body.remote_addrs.unwrap_or_default().into_iter().filter(|remote| !remote.is_empty()).collect(),
         token: body.join_token.unwrap_or_default(),
         availability: convert::cluster::availability_in(&body.availability.unwrap_or_default())?,
     };

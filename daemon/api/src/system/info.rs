@@ -80,7 +80,7 @@ async fn membership(swarm: &Swarm, facts: &SwarmFacts) -> Value {
     match (cluster, nodes) {
         (Ok(cluster), Ok(nodes)) => {
             let nodes = nodes.into_inner().nodes;
-            let managers = nodes.iter().filter(|n| n.manager.is_some()).count();
+            let managers = nodes.iter().filter(|node| node.manager.is_some()).count();
             info["Nodes"] = json!(nodes.len());
             info["Managers"] = json!(managers);
             info["Cluster"] = convert::cluster::cluster_out(&cluster.into_inner(), false);

@@ -145,7 +145,7 @@ async fn a_service_is_created_updated_and_removed() {
     let running = async {
         loop {
             let tasks = server.get(&format!("/v1.41/tasks?filters={filters}")).await.json();
-            let up = |t: &&Value| t["Status"]["State"] == json!("running");
+            let up = |task: &&Value| task["Status"]["State"] == json!("running");
             if tasks.as_array().unwrap().iter().filter(up).count() == 3 {
                 return tasks;
             }

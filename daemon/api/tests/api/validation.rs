@@ -154,7 +154,7 @@ async fn settings_without_effect_are_accepted_with_a_warning() {
         let answer = server.call("POST", "/services/create", Some(spec.clone())).await;
         assert_eq!(answer.status, 201, "{}", String::from_utf8_lossy(&answer.body));
         let warnings = answer.json()["Warnings"].clone();
-        assert!(warnings[0].as_str().is_some_and(|w| w.contains(part)), "{path}: {warnings} lacks {part}");
+        assert!(warnings[0].as_str().is_some_and(|warning| warning.contains(part)), "{path}: {warnings} lacks {part}");
         let version = server.get(&format!("/services/s{number}")).await.json()["Version"]["Index"].clone();
         let update = format!("/services/s{number}/update?version={version}");
         assert_eq!(server.call("POST", &update, Some(spec)).await.json()["Warnings"], warnings);

@@ -54,7 +54,8 @@ fn cgroups(root: &Path) -> Option<(CgroupVersion, BTreeSet<String>)> {
 
 fn clock(data_dir: &Path) -> Clock {
     let modified = |path: &Path| std::fs::metadata(path).and_then(|data| data.modified()).ok();
-    let entries = std::fs::read_dir(data_dir).into_iter().flatten().flatten().filter_map(|e| modified(&e.path()));
+    let entries =
+        std::fs::read_dir(data_dir).into_iter().flatten().flatten().filter_map(|entry| modified(&entry.path()));
     let binary = std::env::current_exe().ok().and_then(|exe| modified(&exe));
     Clock {
         newest_file: entries.chain(binary).max(),

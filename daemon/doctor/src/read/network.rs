@@ -39,7 +39,9 @@ fn routes() -> (Option<Uplink>, Vec<HostRoute>) {
     let links: BTreeMap<u32, Link> = links.into_iter().map(|link| (link.index, link)).collect();
     let (mut uplink, mut others) = (None, Vec::new());
     for route in &routes {
-        let (IpNet::V4(destination), Some(link)) = (route.destination, route.device.and_then(|d| links.get(&d))) else {
+        let (IpNet::V4(destination), Some(link)) =
+            (route.destination, route.device.and_then(|index| links.get(&index)))
+        else {
             continue;
         };
         if destination.prefix_len() == 0 {

@@ -61,7 +61,8 @@ pub(crate) fn between(before: &Counters, now: &Counters) -> Frame {
 
 fn node(before: &MachineReading, now: &MachineReading) -> NodeFrame {
     let [busy, all] = [0, 1].map(|kind| now.ticks[kind].saturating_sub(before.ticks[kind]) as f32);
-    let ([memory, memory_total], [disk, disk_total]) = (now.memory.map(|n| n as f32), now.disk.map(|n| n as f32));
+    let ([memory, memory_total], [disk, disk_total]) =
+        (now.memory.map(|bytes| bytes as f32), now.disk.map(|bytes| bytes as f32));
     let cpus = now.cpus as f32;
     let cpu = (busy / all.max(1.0)).min(1.0) * cpus * 100.0;
     NodeFrame { cpu, cpus, memory, memory_total, disk, disk_total, received: 0.0, sent: 0.0 }

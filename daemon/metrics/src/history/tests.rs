@@ -68,7 +68,7 @@ fn old_metrics_remain_as_averages_in_a_file_of_limited_size() -> Result<()> {
     assert_eq!(read(&file, now + 3601, 3600, 360)?.services, [], "the ring's earlier turn is no part of this hour");
 
     let names: Vec<String> = (0..2000).map(|number| format!("{number:063}")).collect();
-    file.add(BEGIN + now, &frame(names.iter().zip(0..).map(|(name, n)| (name.as_str(), n as f32))))?;
+    file.add(BEGIN + now, &frame(names.iter().zip(0..).map(|(name, number)| (name.as_str(), number as f32))))?;
     let crowded = read(&file, now + 11, 10, 1)?.services;
     assert!((400..2000).contains(&crowded.len()) && crowded.last().map(|service| &service.name) == names.last());
     assert!(fs::metadata(file.path())?.len() <= 100_000_000);

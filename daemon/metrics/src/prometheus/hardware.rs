@@ -81,7 +81,7 @@ fn raid(families: &mut Families, device: &str, array: &Path) {
 fn chip_name(chip: &Path) -> Option<String> {
     let device = fs::canonicalize(chip.join("device")).ok()?;
     let name = format!("{}_{}", device.parent()?.file_name()?.display(), device.file_name()?.display());
-    Some(name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric() && c != ':', "_"))
+    Some(name.to_lowercase().replace(|character: char| !character.is_ascii_alphanumeric() && character != ':', "_"))
 }
 
 fn temperatures(families: &mut Families, chip: &str, directory: &Path) {

@@ -222,7 +222,10 @@ async fn new_connections_use_the_renewed_certificate_and_open_ones_stay() {
     let mut identities = node.watch();
     manager.state.nodes.lock().unwrap()[0].spec.as_mut().unwrap().role = Role::Manager.into();
     node.renew_now();
-    tokio::time::timeout(Duration::from_secs(10), identities.wait_for(|i| i.is_manager())).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(10), identities.wait_for(|identity| identity.is_manager()))
+        .await
+        .unwrap()
+        .unwrap();
     stop.cancel();
     renewing.await.unwrap();
 }
@@ -246,7 +249,7 @@ async fn the_only_manager_signs_its_own_certificate_after_the_old_one_has_expire
         };
         let renewing = tokio::spawn(renew(holder.clone(), Vec::new, alone, stop.clone()));
         let mut identities = holder.watch();
-        let signed = identities.wait_for(|i| i.check(SystemTime::now()).is_ok());
+        let signed = identities.wait_for(|identity| identity.check(SystemTime::now()).is_ok());
         let subject = tokio::time::timeout(Duration::from_secs(10), signed).await.unwrap().unwrap().subject.clone();
         assert_eq!(subject, valid.subject);
         let manager = Manager::start(Arc::clone(&state)).await;

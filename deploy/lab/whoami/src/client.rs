@@ -94,7 +94,7 @@ impl Url {
             },
         };
         let port = port.map_or(Some(80), |port| port.parse().ok())?;
-        let plain = |text: &str| text.bytes().all(|b| b.is_ascii_graphic());
+        let plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
         if host.is_empty() || !plain(host) || !plain(path) {
             return None;
         }

@@ -65,7 +65,7 @@ pub(crate) fn read_request(stream: &mut impl BufRead) -> io::Result<Result<Optio
     else {
         return Ok(Err(Refusal(400)));
     };
-    if method.is_empty() || !method.bytes().all(|b| b.is_ascii_uppercase()) || !target.starts_with('/') {
+    if method.is_empty() || !method.bytes().all(|byte| byte.is_ascii_uppercase()) || !target.starts_with('/') {
         return Ok(Err(Refusal(400)));
     }
     if !matches!(version, "HTTP/1.1" | "HTTP/1.0") {
@@ -88,7 +88,7 @@ pub(crate) fn read_request(stream: &mut impl BufRead) -> io::Result<Result<Optio
             return Ok(Err(Refusal(400)));
         };
         // This also refuses folded lines, and spaces before the colon.
-        if name.is_empty() || !name.bytes().all(|b| b.is_ascii_graphic()) {
+        if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Ok(Err(Refusal(400)));
         }
         if request.headers.len() == HEADERS_MAX {
@@ -113,7 +113,9 @@ fn skip_body(request: &HttpRequest, stream: &mut impl Read) -> io::Result<Option
     let mut lengths = request.headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case("content-length"));
     let length = match (lengths.next(), lengths.next()) {
         (None, _) => return Ok(None),
-        (Some((_, text)), None) if !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit()) => text.parse::<u64>(),
+        (Some((_, text)), None) if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) => {
+            text.parse::<u64>()
+        }
         _ => return Ok(Some(Refusal(400))),
     };
     match length {

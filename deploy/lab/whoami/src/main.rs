@@ -84,7 +84,7 @@ fn parse(args: &[String]) -> io::Result<Command> {
             "--address" => address = Some(value.parse().map_err(|_| bad())?),
             "--delay" => delay = duration::parse(&value).ok_or_else(bad)?,
             "--interval" => interval = duration::parse(&value).ok_or_else(bad)?,
-            "--timeout" => timeout = duration::parse(&value).filter(|t| !t.is_zero()).ok_or_else(bad)?,
+            "--timeout" => timeout = duration::parse(&value).filter(|duration| !duration.is_zero()).ok_or_else(bad)?,
             _ => return Err(io::Error::other(format!("unknown option {name}\n{USAGE}"))),
         }
     }

@@ -105,7 +105,7 @@ fn responses_contain_the_server_s_name_and_the_client_s_address() {
             "Host: hive",
             "X-Test: yes",
         ] {
-            assert!(body.lines().any(|l| l == line), "{line:?} in {body:?}");
+            assert!(body.lines().any(|found| found == line), "{line:?} in {body:?}");
         }
     }
 }

@@ -117,8 +117,9 @@ fn normalised(grant: &Grant) -> Result<Grant, AccessError> {
             (Destination::parse(text).map(|destination| destination.to_string()), "use metadata or nodes:PORT")
         }
     };
-    let value =
-        value.filter(|value| (1..=MAX_VALUE).contains(&value.len()) && value.chars().all(|c| c.is_ascii_graphic()));
+    let value = value.filter(|value| {
+        (1..=MAX_VALUE).contains(&value.len()) && value.chars().all(|character| character.is_ascii_graphic())
+    });
     Ok(Grant {
         kind: grant.kind,
         value: value.ok_or_else(|| invalid(format!("invalid {} {text:?}", word(grant.kind())), hint))?,

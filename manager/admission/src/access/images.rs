@@ -101,7 +101,7 @@ impl Owners<'_> {
         if name == "sha256" {
             return Err(Denial::reserved(format_args!("the image ID {given}"), "use a name with a tag"));
         }
-        if given.chars().all(|c| c.is_ascii_hexdigit()) && !wanted.image.is_empty() {
+        if given.chars().all(|character| character.is_ascii_hexdigit()) && !wanted.image.is_empty() {
             let hint = format!("if it is a name, write {given}:latest");
             return Err(Denial::Forbidden(Hinted::new(format!("{given} looks like an image ID"), hint)));
         }

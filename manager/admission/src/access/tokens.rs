@@ -193,7 +193,7 @@ impl Permit {
 pub(super) fn check_name(kind: &str, name: &str) -> Result<(), AccessError> {
     if name.len() <= MAX_NAME
         && name.starts_with(char::is_alphanumeric)
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+        && name.chars().all(|character| character.is_ascii_alphanumeric() || "-_.".contains(character))
     {
         return Ok(());
     }

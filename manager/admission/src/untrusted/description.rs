@@ -47,7 +47,9 @@ pub struct Registration {
 /// A host name that is safe in tables, in names such as `n2/web`, and in commands that hints suggest. Other characters
 /// become `_`.
 pub fn hostname(reported: &str) -> String {
-    let replace = |(at, c): (usize, char)| if c.is_alphanumeric() || (at > 0 && "-.".contains(c)) { c } else { '_' };
+    let replace = |(at, character): (usize, char)| {
+        if character.is_alphanumeric() || (at > 0 && "-.".contains(character)) { character } else { '_' }
+    };
     reported.chars().take(MAX_WORD_CHARS).enumerate().map(replace).collect()
 }
 

@@ -265,7 +265,7 @@ mod tests {
         let facts = checked(NodeFacts { id: "other".into(), faults: faults(sent, 1), ..NodeFacts::default() }, &source);
         assert_eq!(facts.id, "own");
         assert_eq!(facts.faults, faults([overlay(&["other"]), backup("db", 7, "\u{fffd}[2J")], 0));
-        let flood = faults((0..10_000).map(|n| backup(&format!("v{n}"), 1, "")), 0);
+        let flood = faults((0..10_000).map(|number| backup(&format!("v{number}"), 1, "")), 0);
         assert_eq!(checked_faults(flood, &source).len(), MAX_FAULTS);
     }
 

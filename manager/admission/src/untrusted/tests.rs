@@ -22,14 +22,18 @@ fn described(n: u8) -> NodeDescription {
 
 /// The workers 1 and 2 are ready, 3 is down, and 4 has just joined.
 fn cluster() -> State {
-    let node = |n: u8| {
-        let state = if n == 3 { NodeState::Down } else { NodeState::Ready };
+    let node = |number: u8| {
+        let state = if number == 3 { NodeState::Down } else { NodeState::Ready };
         let joined = NodeDescription { hostname: "host3".into(), ..NodeDescription::default() };
         let node = Node {
-            id: format!("id{n}x"),
+            id: format!("id{number}x"),
             spec: Some(NodeSpec::default()),
-            description: Some(if n == 4 { joined } else { described(n) }),
-            status: Some(NodeStatus { state: state.into(), address: format!("192.0.2.{n}"), ..NodeStatus::default() }),
+            description: Some(if number == 4 { joined } else { described(number) }),
+            status: Some(NodeStatus {
+                state: state.into(),
+                address: format!("192.0.2.{number}"),
+                ..NodeStatus::default()
+            }),
             ..Node::default()
         };
         Action::put(node)

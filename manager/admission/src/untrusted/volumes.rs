@@ -83,8 +83,8 @@ pub(super) fn past(ns: i64, now: UnixTime) -> i64 {
 /// Names have no colon, so a node can't name the object of a directory or of a service's copy.
 fn is_name(name: &str) -> bool {
     name.len() <= MAX_NAME
-        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
+        && name.starts_with(|character: char| character.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
 
 #[cfg(test)]

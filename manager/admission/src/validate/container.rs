@@ -80,7 +80,7 @@ fn check_env(env: &[String]) -> Result<(), Error> {
             return Err(invalid(field("Env"), why.replace('\0', "\\0")));
         }
         template::expand_variable(entry, |_| "x".to_owned())
-            .map_err(|e| invalid(field("Env"), format!("`{shown}`: {e}")))?;
+            .map_err(|error| invalid(field("Env"), format!("`{shown}`: {error}")))?;
     }
     Ok(())
 }
@@ -88,8 +88,9 @@ fn check_env(env: &[String]) -> Result<(), Error> {
 /// Checks the form `name|uid[:group|gid]`. The worker looks the names up in the image.
 fn check_accounts(container: &ContainerSpec) -> Result<(), Error> {
     let account = |text: &str| {
-        let plain = |c: char| !c.is_whitespace() && !c.is_control() && !matches!(c, ':' | '/');
-        let number = text.bytes().all(|b| b.is_ascii_digit());
+        let plain =
+            |character: char| !character.is_whitespace() && !character.is_control() && !matches!(character, ':' | '/');
+        let number = text.bytes().all(|byte| byte.is_ascii_digit());
         text.len() <= MAX_ACCOUNT_LENGTH
             && text.chars().all(plain)
             && (text.is_empty() || !number || text.parse::<i32>().is_ok())
@@ -127,7 +128,10 @@ fn check_stop(container: &ContainerSpec) -> Result<(), Error> {
 
 fn check_rights(container: &ContainerSpec) -> Result<(), Error> {
     for (name, list) in [("CapabilityAdd", &container.capability_add), ("CapabilityDrop", &container.capability_drop)] {
-        if let Some(unknown) = list.iter().find(|c| rules::capability(c).is_none() && !rules::is_all_capabilities(c)) {
+        if let Some(unknown) = list
+            .iter()
+            .find(|capability| rules::capability(capability).is_none() && !rules::is_all_capabilities(capability))
+        {
             let why = format!("unknown capability `{unknown}`: use a name such as CAP_NET_ADMIN, or ALL");
             return Err(invalid(field(name), why));
         }
@@ -187,11 +191,11 @@ const MIN_HEALTH_DURATION: Duration = Duration::from_millis(1);
 
 fn check_health(health: &HealthConfig) -> Result<(), Error> {
     let durations = [health.interval_ns, health.timeout_ns, health.start_period_ns, health.start_interval_ns];
-    if durations.iter().any(|d| !is_duration(*d)) || health.retries < 0 {
+    if durations.iter().any(|duration| !is_duration(*duration)) || health.retries < 0 {
         let why = "durations must be between 0 and one year, and retries must not be negative";
         return Err(invalid(field("Healthcheck"), why));
     }
-    if durations.iter().any(|d| *d != 0 && skep_proto::time::duration(*d) < MIN_HEALTH_DURATION) {
+    if durations.iter().any(|duration| *duration != 0 && skep_proto::time::duration(*duration) < MIN_HEALTH_DURATION) {
         return Err(invalid(field("Healthcheck"), "a duration can't be less than 1ms; 0 means the default"));
     }
     match health.test.first().map(String::as_str) {
@@ -214,11 +218,11 @@ mod tests {
     fn judged(change: impl FnOnce(&mut ContainerSpec)) -> Result<(), String> {
         let mut container = ContainerSpec { image: "image".into(), ..ContainerSpec::default() };
         change(&mut container);
-        check(&State::default(), &mut container).map_err(|e| e.to_string())
+        check(&State::default(), &mut container).map_err(|error| error.to_string())
     }
 
     fn own(list: &[&str]) -> Vec<String> {
-        list.iter().map(|s| (*s).to_owned()).collect()
+        list.iter().map(|item| (*item).to_owned()).collect()
     }
 
     #[test]
@@ -226,22 +230,24 @@ mod tests {
         type Change = fn(&mut ContainerSpec);
         let fine: &[Change] = &[
             |_| {},
-            |c| c.env = own(&["A", "A=", "A=b=c", "H={{.Node.Hostname}}", "B={{\"{{\"}}"]),
-            |c| c.env = own(&["A=Hello {{name}}", "B={{"]),
-            |c| c.args = own(&["", "-c"]),
-            |c| (c.command, c.args) = (own(&[""]), own(&["sh"])),
-            |c| c.command = own(&[""]),
-            |c| c.dir = "/proc-like".into(),
-            |c| c.user = "www-data:1000".into(),
-            |c| c.groups = own(&["audio", "5"]),
-            |c| c.stop_signal = "SIGRTMIN+3".into(),
-            |c| c.stop_grace_period_ns = Some(0),
-            |c| c.capability_add = own(&["ALL"]),
-            |c| c.sysctls = [("net.core.somaxconn".to_owned(), "1024".to_owned())].into(),
-            |c| c.ulimits = vec![Ulimit { name: "nofile".into(), soft: 1024, hard: -1 }],
-            |c| c.healthcheck = Some(HealthConfig { test: own(&["NONE"]), ..HealthConfig::default() }),
-            |c| c.healthcheck = Some(HealthConfig { test: own(&["CMD", "true"]), ..HealthConfig::default() }),
-            |c| c.privileges = Some(Privileges { seccomp_unconfined: true, ..Privileges::default() }),
+            |container| container.env = own(&["A", "A=", "A=b=c", "H={{.Node.Hostname}}", "B={{\"{{\"}}"]),
+            |container| container.env = own(&["A=Hello {{name}}", "B={{"]),
+            |container| container.args = own(&["", "-c"]),
+            |container| (container.command, container.args) = (own(&[""]), own(&["sh"])),
+            |container| container.command = own(&[""]),
+            |container| container.dir = "/proc-like".into(),
+            |container| container.user = "www-data:1000".into(),
+            |container| container.groups = own(&["audio", "5"]),
+            |container| container.stop_signal = "SIGRTMIN+3".into(),
+            |container| container.stop_grace_period_ns = Some(0),
+            |container| container.capability_add = own(&["ALL"]),
+            |container| container.sysctls = [("net.core.somaxconn".to_owned(), "1024".to_owned())].into(),
+            |container| container.ulimits = vec![Ulimit { name: "nofile".into(), soft: 1024, hard: -1 }],
+            |container| container.healthcheck = Some(HealthConfig { test: own(&["NONE"]), ..HealthConfig::default() }),
+            |container| {
+                container.healthcheck = Some(HealthConfig { test: own(&["CMD", "true"]), ..HealthConfig::default() })
+            },
+            |container| container.privileges = Some(Privileges { seccomp_unconfined: true, ..Privileges::default() }),
         ];
         for (number, change) in fine.iter().enumerate() {
             assert_eq!(judged(change), Ok(()), "number {number}");
@@ -252,48 +258,52 @@ mod tests {
     fn errors_name_the_field() {
         type Change = fn(&mut ContainerSpec);
         let table: &[(&str, Change)] = &[
-            ("Image: ", |c| c.image = "a b".into()),
-            ("Args: ", |c| c.args = own(&["a\0b"])),
-            ("Args: ", |c| c.args = vec!["x".repeat(ARGUMENT)]),
-            ("Command: ", |c| c.command = own(&["", "x"])),
-            ("Dir: ", |c| c.dir = "work".into()),
-            ("Dir: ", |c| c.dir = "/a/../proc/self/fd/7".into()),
-            ("Dir: ", |c| c.dir = "/sys".into()),
-            ("Env: ", |c| c.env = own(&["=x"])),
-            ("Env: ", |c| c.env = own(&[""])),
-            ("Env: ", |c| c.env = own(&["A=\0"])),
-            ("Env: ", |c| c.env = own(&["A={{.Node.Nope}}"])),
-            ("Command: ", |c| (c.command, c.args) = (own(&[""]), own(&[""]))),
-            ("User: ", |c| c.user = "a b".into()),
-            ("User: ", |c| c.user = "a:".into()),
-            ("User: ", |c| c.user = "a:b:c".into()),
-            ("User: ", |c| c.user = "4294967295".into()),
-            ("Groups: ", |c| c.groups = own(&[""])),
-            ("Groups: ", |c| c.groups = own(&["a:b"])),
-            ("StopSignal: ", |c| c.stop_signal = "SIGNOPE".into()),
-            ("StopGracePeriod: ", |c| c.stop_grace_period_ns = Some(-1)),
-            ("StopGracePeriod: ", |c| c.stop_grace_period_ns = Some(i64::MAX)),
-            ("CapabilityAdd: ", |c| c.capability_add = own(&["FLY"])),
-            ("CapabilityDrop: ", |c| c.capability_drop = own(&[""])),
-            ("Sysctls: ", |c| c.sysctls = [("kernel.core_pattern".to_owned(), "|x".to_owned())].into()),
-            ("Sysctls: ", |c| c.sysctls = [("net.x".to_owned(), String::new())].into()),
-            ("Ulimits: ", |c| c.ulimits = vec![Ulimit { name: "speed".into(), soft: 1, hard: 1 }]),
-            ("Ulimits: ", |c| c.ulimits = vec![Ulimit { name: "nofile".into(), soft: -1, hard: 1 }]),
-            ("Ulimits: ", |c| c.ulimits = vec![Ulimit { name: "nofile".into(), soft: -2, hard: 1 }]),
-            ("Ulimits: ", |c| {
+            ("Image: ", |container| container.image = "a b".into()),
+            ("Args: ", |container| container.args = own(&["a\0b"])),
+            ("Args: ", |container| container.args = vec!["x".repeat(ARGUMENT)]),
+            ("Command: ", |container| container.command = own(&["", "x"])),
+            ("Dir: ", |container| container.dir = "work".into()),
+            ("Dir: ", |container| container.dir = "/a/../proc/self/fd/7".into()),
+            ("Dir: ", |container| container.dir = "/sys".into()),
+            ("Env: ", |container| container.env = own(&["=x"])),
+            ("Env: ", |container| container.env = own(&[""])),
+            ("Env: ", |container| container.env = own(&["A=\0"])),
+            ("Env: ", |container| container.env = own(&["A={{.Node.Nope}}"])),
+            ("Command: ", |container| (container.command, container.args) = (own(&[""]), own(&[""]))),
+            ("User: ", |container| container.user = "a b".into()),
+            ("User: ", |container| container.user = "a:".into()),
+            ("User: ", |container| container.user = "a:b:c".into()),
+            ("User: ", |container| container.user = "4294967295".into()),
+            ("Groups: ", |container| container.groups = own(&[""])),
+            ("Groups: ", |container| container.groups = own(&["a:b"])),
+            ("StopSignal: ", |container| container.stop_signal = "SIGNOPE".into()),
+            ("StopGracePeriod: ", |container| container.stop_grace_period_ns = Some(-1)),
+            ("StopGracePeriod: ", |container| container.stop_grace_period_ns = Some(i64::MAX)),
+            ("CapabilityAdd: ", |container| container.capability_add = own(&["FLY"])),
+            ("CapabilityDrop: ", |container| container.capability_drop = own(&[""])),
+            ("Sysctls: ", |container| container.sysctls = [("kernel.core_pattern".to_owned(), "|x".to_owned())].into()),
+            ("Sysctls: ", |container| container.sysctls = [("net.x".to_owned(), String::new())].into()),
+            ("Ulimits: ", |container| container.ulimits = vec![Ulimit { name: "speed".into(), soft: 1, hard: 1 }]),
+            ("Ulimits: ", |container| container.ulimits = vec![Ulimit { name: "nofile".into(), soft: -1, hard: 1 }]),
+            ("Ulimits: ", |container| container.ulimits = vec![Ulimit { name: "nofile".into(), soft: -2, hard: 1 }]),
+            ("Ulimits: ", |container| {
                 let limit = |name: &str| Ulimit { name: name.into(), soft: 1, hard: 1 };
-                c.ulimits = vec![limit("nofile"), limit("RLIMIT_NOFILE")];
+                container.ulimits = vec![limit("nofile"), limit("RLIMIT_NOFILE")];
             }),
-            ("OomScoreAdj: ", |c| c.oom_score_adj = 1001),
-            ("Healthcheck: ", |c| c.healthcheck = Some(HealthConfig { interval_ns: -1, ..HealthConfig::default() })),
-            ("Healthcheck: ", |c| c.healthcheck = Some(HealthConfig { timeout_ns: 1, ..HealthConfig::default() })),
-            ("Healthcheck.Test: ", |c| {
-                c.healthcheck = Some(HealthConfig { test: own(&["curl"]), ..HealthConfig::default() });
+            ("OomScoreAdj: ", |container| container.oom_score_adj = 1001),
+            ("Healthcheck: ", |container| {
+                container.healthcheck = Some(HealthConfig { interval_ns: -1, ..HealthConfig::default() })
             }),
-            ("Healthcheck.Test: ", |c| {
-                c.healthcheck = Some(HealthConfig { test: own(&["CMD"]), ..HealthConfig::default() });
+            ("Healthcheck: ", |container| {
+                container.healthcheck = Some(HealthConfig { timeout_ns: 1, ..HealthConfig::default() })
             }),
-            ("Hostname: ", |c| c.hostname = "a b".into()),
+            ("Healthcheck.Test: ", |container| {
+                container.healthcheck = Some(HealthConfig { test: own(&["curl"]), ..HealthConfig::default() });
+            }),
+            ("Healthcheck.Test: ", |container| {
+                container.healthcheck = Some(HealthConfig { test: own(&["CMD"]), ..HealthConfig::default() });
+            }),
+            ("Hostname: ", |container| container.hostname = "a b".into()),
         ];
         for (number, (name, change)) in table.iter().enumerate() {
             let expected = format!("{FIELD}.{name}");

@@ -23,14 +23,14 @@ pub(super) fn is_duration(ns: i64) -> bool {
 
 /// Checks a name: letters, digits, and between them the characters in `inner`.
 pub(super) fn check_name(field: &str, name: &str, max_length: usize, inner: &str) -> Result<(), Error> {
-    let ends = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    let ends = |character: Option<char>| character.is_some_and(|character| character.is_ascii_alphanumeric());
     if name.is_empty() {
         return Err(invalid(field, "a name is required"));
     }
     if name.len() > max_length {
         return Err(invalid(field, format!("{name} has {} characters; {max_length} are allowed", name.len())));
     }
-    let legal = name.chars().all(|c| c.is_ascii_alphanumeric() || inner.contains(c));
+    let legal = name.chars().all(|character| character.is_ascii_alphanumeric() || inner.contains(character));
     if legal && ends(name.chars().next()) && ends(name.chars().last()) {
         return Ok(());
     }

@@ -41,8 +41,10 @@ pub(super) fn check(state: &State, container: &mut ContainerSpec) -> Result<(), 
 }
 
 fn check_bytes(state: &State, container: &ContainerSpec) -> Result<(), Error> {
-    let secrets = container.secrets.iter().filter_map(|s| Some(state.secret(s.secret_id())?.spec().data.len()));
-    let configs = container.configs.iter().filter_map(|c| Some(state.config(c.config_id())?.spec().data.len()));
+    let secrets =
+        container.secrets.iter().filter_map(|secret| Some(state.secret(secret.secret_id())?.spec().data.len()));
+    let configs =
+        container.configs.iter().filter_map(|config| Some(state.config(config.config_id())?.spec().data.len()));
     let bytes: usize = secrets.chain(configs).sum();
     if bytes > MAX_FILES_SIZE {
         let why = format!(
@@ -119,7 +121,7 @@ fn check_mount(mount: &Mount) -> Result<(), Error> {
 /// Whether this is a valid name of a volume. It can contain placeholders: `data-{{.Task.Slot}}`.
 fn is_volume_name(name: &str) -> bool {
     let plain = name.replace("{{", "").replace("}}", "").replace(' ', "");
-    let valid = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+    let valid = |character: char| character.is_ascii_alphanumeric() || "_.-".contains(character);
     // An anonymous volume has no name.
     matches!(name.len(), 0 | 2..=255) && plain.chars().all(valid) && !name.starts_with(['.', '-', '_'])
 }

@@ -30,7 +30,7 @@ fn check_hostname(name: &str) -> Result<(), Error> {
         return Ok(());
     }
     // A placeholder stands for at least one letter.
-    let sample = template::expand(name, |_| "x".to_owned()).map_err(|e| invalid(FIELD, e.to_string()))?;
+    let sample = template::expand(name, |_| "x".to_owned()).map_err(|error| invalid(FIELD, error.to_string()))?;
     if sample.len() > MAX_HOSTNAME {
         let why = format!("`{name}` has {} characters; at most {MAX_HOSTNAME} are allowed", sample.len());
         return Err(invalid(FIELD, why));
@@ -46,7 +46,7 @@ fn check_hostname(name: &str) -> Result<(), Error> {
 fn is_domain(name: &str) -> bool {
     let label = |label: &str| {
         (1..=LABEL).contains(&label.len())
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
@@ -85,15 +85,17 @@ fn check_dns(dns: &DnsConfig) -> Result<(), Error> {
         return Err(invalid(format!("{FIELD}.Nameservers"), why));
     }
     // A single dot means: no search.
-    if let Some(domain) = dns.search.iter().find(|d| *d != "." && !is_domain(d.strip_suffix('.').unwrap_or(d))) {
+    if let Some(domain) =
+        dns.search.iter().find(|domain| *domain != "." && !is_domain(domain.strip_suffix('.').unwrap_or(domain)))
+    {
         return Err(invalid(format!("{FIELD}.Search"), format!("invalid domain name `{domain}`")));
     }
     let option = |option: &str| {
         let (name, value) = option.split_once(':').unwrap_or((option, "0"));
-        let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_".contains(&b);
+        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         !name.is_empty() && name.bytes().all(plain) && value.parse::<u32>().is_ok()
     };
-    match dns.options.iter().find(|o| !option(o)) {
+    match dns.options.iter().find(|text| !option(text)) {
         Some(option) => {
             let why = format!("invalid resolver option `{option}`: use for example ndots:1 or rotate");
             Err(invalid(format!("{FIELD}.Options"), why))
@@ -149,7 +151,7 @@ mod tests {
     #[test]
     fn resolvers() {
         let dns = |servers: &[&str], search: &[&str], options: &[&str]| {
-            let own = |list: &[&str]| list.iter().map(|s| (*s).to_owned()).collect();
+            let own = |list: &[&str]| list.iter().map(|item| (*item).to_owned()).collect();
             check_dns(&DnsConfig { nameservers: own(servers), search: own(search), options: own(options) })
         };
         assert_eq!(dns(&["1.1.1.1", "::1"], &["example.org", "a.", "."], &["ndots:2", "rotate", "use-vc"]), Ok(()));

@@ -73,7 +73,7 @@ mod tests {
             pids_limit: pids,
             memory_swap_bytes: swap,
         };
-        check(&resources).map_err(|e| e.to_string())
+        check(&resources).map_err(|error| error.to_string())
     }
 
     #[test]

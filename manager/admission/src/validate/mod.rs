@@ -78,8 +78,8 @@ pub fn node(state: &State, node: &Node, mut spec: NodeSpec) -> Result<NodeSpec, 
     if ends_drain {
         spec.drain_start_first = false;
     }
-    let manager = |n: &Node| n.spec().role() == Role::Manager;
-    let others = state.nodes().filter(|n| n.id != node.id && manager(n)).count();
+    let manager = |node: &Node| node.spec().role() == Role::Manager;
+    let others = state.nodes().filter(|other| other.id != node.id && manager(other)).count();
     if manager(node) && spec.role() == Role::Worker && others == 0 {
         return Err(invalid(
             "Role",
@@ -120,8 +120,10 @@ pub fn cluster(cluster: &Cluster, mut spec: ClusterSpec) -> Result<ClusterSpec, 
 /// A warning for each changed setting that has no effect.
 pub fn cluster_warnings(spec: &ClusterSpec, old: Option<&ClusterSpec>) -> Vec<String> {
     let of = |read: fn(&ClusterSpec) -> u64| (read(spec), old.map_or(0, read));
-    let settings =
-        [("Raft.SnapshotInterval", of(|s| s.snapshot_interval)), ("Raft.KeepOldSnapshots", of(|s| s.snapshots_kept))];
+    let settings = [
+        ("Raft.SnapshotInterval", of(|spec| spec.snapshot_interval)),
+        ("Raft.KeepOldSnapshots", of(|spec| spec.snapshots_kept)),
+    ];
     let changed = settings.into_iter().filter(|(_, (new, old))| *new != 0 && new != old);
     let line = |name| format!("{name}: without effect: snapshots are taken as the log grows, and the newest is kept");
     let mut lines: Vec<String> = changed.map(|(name, _)| line(name)).collect();
@@ -135,7 +137,7 @@ pub fn cluster_warnings(spec: &ClusterSpec, old: Option<&ClusterSpec>) -> Vec<St
 pub fn pools(cluster: &Cluster) -> Result<(), Error> {
     let mut pools: Vec<Ipv4Net> = Vec::new();
     for text in &cluster.default_address_pools {
-        let pool = parse_subnet(text).map_err(|e| invalid("DefaultAddrPool", format!("{e}")))?;
+        let pool = parse_subnet(text).map_err(|error| invalid("DefaultAddrPool", format!("{error}")))?;
         if let Some(other) = pools.iter().find(|other| other.overlaps(&pool)) {
             return Err(invalid("DefaultAddrPool", format!("{pool} overlaps with {other}")));
         }

@@ -59,8 +59,8 @@ pub fn network(state: &State, mut spec: NetworkSpec, id: &NetworkId) -> Result<N
             Hinted::new(format!("{name} is the name of a predefined network"), "choose another name"),
         ));
     }
-    let named = |n: &Network| n.name() == name;
-    if state.networks().any(|n| !n.removing && named(n)) {
+    let named = |network: &Network| network.name() == name;
+    if state.networks().any(|network| !network.removing && named(network)) {
         return Err(Error::NameInUse { kind: "network with name", name });
     }
     let driver = spec.driver.get_or_insert_default();
@@ -228,7 +228,7 @@ fn ipv4_config(config: IpamConfig) -> Result<IpamConfig, Error> {
             "a subnet is required when gateway, range or reserved addresses are given",
         ));
     }
-    let subnet = parse_subnet(&config.subnet).map_err(|e| invalid("IPAM.Config.Subnet", format!("{e}")))?;
+    let subnet = parse_subnet(&config.subnet).map_err(|error| invalid("IPAM.Config.Subnet", format!("{error}")))?;
     if subnet.prefix_len() > MAX_PREFIX {
         return Err(invalid("IPAM.Config.Subnet", format!("{subnet} is too small: /{MAX_PREFIX} is the smallest")));
     }
@@ -257,7 +257,7 @@ fn check_inside(config: &IpamConfig, subnet: Ipv4Net) -> Result<(), Error> {
         inside("IPAM.Config.AuxiliaryAddresses", address)?;
     }
     if !config.range.is_empty() {
-        let range = parse_subnet(&config.range).map_err(|e| invalid("IPAM.Config.IPRange", format!("{e}")))?;
+        let range = parse_subnet(&config.range).map_err(|error| invalid("IPAM.Config.IPRange", format!("{error}")))?;
         if !subnet.contains(&range) {
             return Err(invalid("IPAM.Config.IPRange", format!("{range} does not lie in {subnet}")));
         }
@@ -367,12 +367,19 @@ fn user(state: &State, service_id: &ServiceId) -> String {
 
 /// Checks that the network is not in use.
 pub fn network_removal(state: &State, network: &Network) -> Result<(), Error> {
-    let mut users = users(state, UsePeriod::WhileRunning, |task| task.networks.iter().any(|n| n.target == network.id));
+    let mut users = users(state, UsePeriod::WhileRunning, |task| {
+        task.networks.iter().any(|attachment| attachment.target == network.id)
+    });
     if network.spec().ingress {
-        let publishes = |s: &&Arc<Service>| !s.removing && allocate::uses_ingress(s.spec());
-        users.extend(state.services().filter(publishes).map(|s| User::of(state, s)));
+        let publishes = |service: &&Arc<Service>| !service.removing && allocate::uses_ingress(service.spec());
+        users.extend(state.services().filter(publishes).map(|service| User::of(state, service)));
     }
-    users.extend(state.services().filter(|s| s.removing && has_address(s, network.id())).map(|s| User::of(state, s)));
+    users.extend(
+        state
+            .services()
+            .filter(|service| service.removing && has_address(service, network.id()))
+            .map(|service| User::of(state, service)),
+    );
     users.sort();
     users.dedup();
     check_unused(&users, User::described, |users| format!("network {} is in use by {users}", network.name()))
@@ -381,5 +388,9 @@ pub fn network_removal(state: &State, network: &Network) -> Result<(), Error> {
 /// Whether the service has a virtual IP address on the network. A service that is being removed keeps it until the
 /// planner removes the service, one round after its last task has ended.
 fn has_address(service: &Service, network: &NetworkId) -> bool {
-    service.endpoint().virtual_ips.iter().any(|v| v.network_id() == network && !v.address.is_empty())
+    service
+        .endpoint()
+        .virtual_ips
+        .iter()
+        .any(|virtual_ip| virtual_ip.network_id() == network && !virtual_ip.address.is_empty())
 }

@@ -50,7 +50,7 @@ pub(super) fn check(
             Hinted::new("there is no ingress network", "create one, or publish with mode=host"),
         ));
     }
-    for service in state.services().filter(|s| Some(s.id()) != own_id && !s.removing) {
+    for service in state.services().filter(|service| Some(service.id()) != own_id && !service.removing) {
         check_conflict(&endpoint.ports, service)?;
     }
     Ok(())
@@ -112,10 +112,10 @@ fn check_port(reserved: &Reserved, port: &PortConfig) -> Result<(), Error> {
 /// nodes.
 fn check_conflict(ports: &[PortConfig], other: &Service) -> Result<(), Error> {
     let (requested, allocated) = (&other.spec().endpoint().ports, &other.endpoint().ports);
-    for other_port in requested.iter().chain(allocated).filter(|p| p.published_port != 0) {
-        let same = |p: &&PortConfig| {
-            (p.published_port, p.protocol) == (other_port.published_port, other_port.protocol)
-                && (is_mesh(p) || is_mesh(other_port))
+    for other_port in requested.iter().chain(allocated).filter(|port| port.published_port != 0) {
+        let same = |port: &&PortConfig| {
+            (port.published_port, port.protocol) == (other_port.published_port, other_port.protocol)
+                && (is_mesh(port) || is_mesh(other_port))
         };
         if let Some(port) = ports.iter().find(same) {
             let kind = if is_mesh(other_port) { "an ingress port" } else { "a host-published port" };

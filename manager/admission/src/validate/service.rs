@@ -46,8 +46,8 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     }
     check_name_templates(&spec)?;
     let own_id = old.map(Service::id);
-    let taken = |s: &Service| Some(s.id()) != own_id && !s.removing && s.name() == name;
-    if state.find_service(&name).is_ok_and(|s| taken(&s)) {
+    let taken = |service: &Service| Some(service.id()) != own_id && !service.removing && service.name() == name;
+    if state.find_service(&name).is_ok_and(|service| taken(&service)) {
         return Err(Error::NameInUse { kind: "service", name });
     }
     let mode = *spec.mode.get_or_insert(Mode::Replicated(Replicated { replicas: 1 }));
@@ -59,7 +59,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
         Mode::ReplicatedJob(job) => check_replicas(state, job.max_concurrent.max(job.total_completions), old)?,
         Mode::Global(_) | Mode::GlobalJob(_) => {}
     }
-    if let Some(old) = old.and_then(|s| s.spec.as_ref()) {
+    if let Some(old) = old.and_then(|service| service.spec.as_ref()) {
         check_change(&spec, old)?;
     }
     scaling::apply(&mut spec, old)?;
@@ -76,7 +76,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     resolve_networks(state, task)?;
     check_task(task, global)?;
     check_host_names(state, task, old)?;
-    if spec.rollback.is_some_and(|r| r.failure_action() == FailureAction::Rollback) {
+    if spec.rollback.is_some_and(|rollback| rollback.failure_action() == FailureAction::Rollback) {
         return Err(invalid("RollbackConfig.FailureAction", "a rollback can't be rolled back: use pause or continue"));
     }
     for (field, config) in [("UpdateConfig", &spec.update), ("RollbackConfig", &spec.rollback)] {
@@ -84,7 +84,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
             check_update(field, config)?;
         }
     }
-    let on_host = spec.task().networks.iter().any(|n| is_host(&n.target));
+    let on_host = spec.task().networks.iter().any(|network| is_host(&network.target));
     container::check_node_parameters(spec.task().container(), on_host)?;
     labels::check_callers(&spec, on_host)?;
     routes::check(state, &spec, old, on_host)?;
@@ -182,7 +182,7 @@ fn check_change(spec: &ServiceSpec, old: &ServiceSpec) -> Result<(), Error> {
     if spec.annotations().name != old.annotations().name {
         return Err(invalid("Name", "renaming services is not supported: create another one"));
     }
-    let mode = |s: &ServiceSpec| s.mode.as_ref().map(std::mem::discriminant);
+    let mode = |spec: &ServiceSpec| spec.mode.as_ref().map(std::mem::discriminant);
     if mode(spec) != mode(old) {
         return Err(invalid("Mode", "service mode change is not allowed: create another one"));
     }
@@ -203,7 +203,7 @@ fn resolve_networks(state: &State, task: &mut TaskSpec) -> Result<(), Error> {
         if is_host(&attachment.target) {
             return Err(invalid(FIELD, "the network host can't be combined with others: name it alone"));
         }
-        let network = state.find_network(&attachment.target).map_err(|e| match e {
+        let network = state.find_network(&attachment.target).map_err(|error| match error {
             skep_state::FindError::NotFound => match network::only_overlay(&attachment.target) {
                 Some(why) => invalid(FIELD, format!("network {} can't be used: {why}", attachment.target)),
                 None => Error::NotFound { field: FIELD.to_owned(), what: format!("network {}", attachment.target) },
@@ -250,7 +250,7 @@ fn check_task(task: &TaskSpec, global: bool) -> Result<(), Error> {
 fn check_placement(placement: &Placement, global: bool) -> Result<(), Error> {
     for constraint in &placement.constraints {
         let checked = Constraint::parse(constraint).and_then(|parsed| parsed.check(constraint));
-        checked.map_err(|e| invalid("TaskTemplate.Placement.Constraints", e.to_string()))?;
+        checked.map_err(|error| invalid("TaskTemplate.Placement.Constraints", error.to_string()))?;
     }
     if global && placement.max_replicas != 0 {
         return Err(invalid(
@@ -282,7 +282,11 @@ fn check_log_driver(driver: &Driver) -> Result<(), Error> {
             format!("invalid {name} `{value}`: see the options of the log driver {driver}; addresses are IP addresses");
         return Err(invalid(format!("{FIELD}.Options"), why));
     }
-    match driver.options.get("max-file").filter(|n| !n.parse::<u32>().is_ok_and(|n| (1..=10_000).contains(&n))) {
+    match driver
+        .options
+        .get("max-file")
+        .filter(|text| !text.parse::<u32>().is_ok_and(|count| (1..=10_000).contains(&count)))
+    {
         Some(number) => {
             let why = format!("invalid max-file `{number}`: must be between 1 and 10000");
             Err(invalid(format!("{FIELD}.Options"), why))

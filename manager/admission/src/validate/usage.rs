@@ -67,8 +67,8 @@ pub(super) fn users(state: &State, period: UsePeriod, uses: impl Fn(&TaskSpec) -
         let running = || {
             state
                 .tasks_of_service(service.id())
-                .filter(|t| state.is_in_use_period(t, period))
-                .any(|t| state.spec_of(t).is_some_and(|s| uses(&s)))
+                .filter(|task| state.is_in_use_period(task, period))
+                .any(|task| state.spec_of(task).is_some_and(|spec| uses(&spec)))
         };
         if current || (with_tasks.contains(service.id()) && running()) {
             users.push(User::of(state, service));

@@ -33,7 +33,7 @@ pub fn warnings(spec: &Valid<ServiceSpec>) -> Vec<String> {
         }
     }
     if !task.generic_resources.is_empty() {
-        let kinds: Vec<&str> = task.generic_resources.iter().map(|r| r.kind.as_str()).collect();
+        let kinds: Vec<&str> = task.generic_resources.iter().map(|resource| resource.kind.as_str()).collect();
         lines.push(format!(
             "TaskTemplate.Resources.Reservations.GenericResources: no node has {}: tasks stay pending",
             kinds.join(", ")
@@ -54,7 +54,8 @@ pub fn warnings(spec: &Valid<ServiceSpec>) -> Vec<String> {
         ));
     }
     let start_first = [("UpdateConfig", &spec.update), ("RollbackConfig", &spec.rollback)].into_iter();
-    let start_first = start_first.filter(|(_, config)| config.is_some_and(|c| c.order() == UpdateOrder::StartFirst));
+    let start_first =
+        start_first.filter(|(_, config)| config.is_some_and(|config| config.order() == UpdateOrder::StartFirst));
     if let Some(mount) = task.container().exclusive_mounts().next() {
         let (kind, owner) = match mount.r#type() {
             MountType::Volume => ("volume", "it"),
@@ -72,7 +73,7 @@ pub fn warnings(spec: &Valid<ServiceSpec>) -> Vec<String> {
             format!("{field}.Order: start-first without effect: a node runs one task of a global service at a time")
         }));
     }
-    for network in task.networks.iter().filter(|n| !n.driver_options.is_empty()) {
+    for network in task.networks.iter().filter(|network| !network.driver_options.is_empty()) {
         let ignored = names(&network.driver_options, |_| true);
         lines.push(format!("TaskTemplate.Networks.DriverOpts: {ignored} without effect on network {}", network.target));
     }
@@ -122,21 +123,22 @@ mod tests {
         type Change = fn(&mut TaskSpec);
         let table: &[(&str, Change)] = &[
             ("", |_| {}),
-            ("Options: compress, mode without", |t| {
-                let options = ["compress", "mode", "labels", "max-size"].map(|n| (n.to_owned(), "1".to_owned())).into();
-                t.log_driver = Some(Driver { name: "json-file".into(), options });
+            ("Options: compress, mode without", |task| {
+                let options =
+                    ["compress", "mode", "labels", "max-size"].map(|name| (name.to_owned(), "1".to_owned())).into();
+                task.log_driver = Some(Driver { name: "json-file".into(), options });
             }),
-            ("", |t| {
+            ("", |task| {
                 let options = [("max-file".to_owned(), "1".to_owned())].into();
-                t.log_driver = Some(Driver { name: "json-file".into(), options });
+                task.log_driver = Some(Driver { name: "json-file".into(), options });
             }),
-            ("Constraints: tasks stay pending: constraint `node.role==x` has an unknown role", |t| {
-                t.placement = Some(Placement { constraints: vec!["node.role==x".to_owned()], ..Default::default() });
+            ("Constraints: tasks stay pending: constraint `node.role==x` has an unknown role", |task| {
+                task.placement = Some(Placement { constraints: vec!["node.role==x".to_owned()], ..Default::default() });
             }),
-            ("DriverOpts: a without effect on network n", |t| {
+            ("DriverOpts: a without effect on network n", |task| {
                 let driver_options = [("a".to_owned(), "b".to_owned())].into();
                 let network = NetworkAttachmentConfig { target: "n".into(), driver_options, ..Default::default() };
-                t.networks.push(network);
+                task.networks.push(network);
             }),
         ];
         for (part, change) in table {

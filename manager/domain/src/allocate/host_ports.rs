@@ -73,7 +73,7 @@ mod tests {
         let endpoint = Some(EndpointSpec { ports, ..EndpointSpec::default() });
         let service = Service { spec: Some(ServiceSpec { endpoint, ..ServiceSpec::default() }), ..Service::default() };
         let given = allocate(&State::default(), &service, TaskId::new("task"));
-        assert_eq!(given.iter().map(|p| p.target_port).collect::<Vec<_>>(), [80, 81, 82]);
+        assert_eq!(given.iter().map(|port| port.target_port).collect::<Vec<_>>(), [80, 81, 82]);
         assert!(ALLOCATED.contains(&given[0].published_port) && ALLOCATED.contains(&given[1].published_port));
         assert_ne!(given[0].published_port, given[1].published_port);
         assert_eq!(given[2].published_port, 9000);

@@ -70,13 +70,13 @@ pub fn networks_of(state: &State, service: &Service, spec: &TaskSpec) -> Vec<Net
     let mut networks: Vec<NetworkAttachmentConfig> = Vec::with_capacity(spec.networks.len() + 1);
     // Tasks on the host network use the addresses of their node.
     for network in spec.networks.iter().filter(|network| network.target != HOST_NETWORK) {
-        if networks.iter().all(|n| n.target != network.target) {
+        if networks.iter().all(|other| other.target != network.target) {
             networks.push(network.clone());
         }
     }
     if uses_ingress(service.spec())
         && let Some(ingress) = state.ingress()
-        && networks.iter().all(|n| n.target != ingress.id)
+        && networks.iter().all(|network| network.target != ingress.id)
     {
         networks.push(NetworkAttachmentConfig { target: ingress.id.clone(), ..NetworkAttachmentConfig::default() });
     }
@@ -87,10 +87,10 @@ pub fn networks_of(state: &State, service: &Service, spec: &TaskSpec) -> Vec<Net
 pub fn services(draft: &mut Draft<'_>, services: &mut DirtyObjects<Service>, pools: &mut Pools) {
     let view = draft.state.clone();
     let changed = |difference: &Difference| {
-        difference.services.iter().filter_map(|(_, new)| new.as_ref().map(|s| s.id().to_owned())).collect()
+        difference.services.iter().filter_map(|(_, new)| new.as_ref().map(|service| service.id().to_owned())).collect()
     };
-    let dirty = services.take(&view, changed, || view.services().map(|s| s.id().to_owned()).collect());
-    for service in dirty.iter().filter_map(|id| view.service(id)).filter(|s| !s.removing) {
+    let dirty = services.take(&view, changed, || view.services().map(|service| service.id().to_owned()).collect());
+    for service in dirty.iter().filter_map(|id| view.service(id)).filter(|service| !service.removing) {
         let before = draft.activity();
         if let Some(endpoint) = endpoint(&draft.state, &service, pools) {
             draft.put_service(Service { endpoint: Some(endpoint), ..service.as_ref().clone() });
@@ -111,7 +111,7 @@ fn endpoint(state: &State, service: &Service, pools: &mut Pools) -> Option<Endpo
     }
     let dnsrr = spec.endpoint().mode() == ResolutionMode::Dnsrr;
     let owned = |network: &NetworkId| {
-        let virtual_ip = service.endpoint().virtual_ips.iter().find(|v| v.network_id() == network)?;
+        let virtual_ip = service.endpoint().virtual_ips.iter().find(|virtual_ip| virtual_ip.network_id() == network)?;
         Some(virtual_ip.address.clone()).filter(|address| !address.is_empty())
     };
     let mut virtual_ips = Vec::with_capacity(wanted.len());
@@ -149,16 +149,17 @@ fn promised(state: &State, network: &NetworkId) -> u32 {
 fn allocate_ports(state: &State, service: &Service) -> Option<Vec<PortConfig>> {
     let has = &service.endpoint().ports;
     let mut taken: BTreeSet<PublishedPort> =
-        ports(service).iter().filter(|p| is_mesh(p)).filter_map(PortConfig::published).collect();
+        ports(service).iter().filter(|port| is_mesh(port)).filter_map(PortConfig::published).collect();
     let mut published = Vec::with_capacity(ports(service).len());
     for port in ports(service) {
         let mut port = port.clone();
         if is_mesh(&port) && port.published_port == 0 {
-            let same = |p: &&PortConfig| {
-                (&p.name, p.protocol, p.target_port, p.mode) == (&port.name, port.protocol, port.target_port, port.mode)
-                    && p.published().is_some_and(|published| !taken.contains(&published))
+            let same = |other: &&PortConfig| {
+                (&other.name, other.protocol, other.target_port, other.mode)
+                    == (&port.name, port.protocol, port.target_port, port.mode)
+                    && other.published().is_some_and(|published| !taken.contains(&published))
             };
-            let kept = has.iter().find(same).map(|p| p.published_port);
+            let kept = has.iter().find(same).map(|port| port.published_port);
             let choose = || {
                 let reserved = Reserved::of(state);
                 DYNAMIC_PORTS.clone().find(|candidate| {
@@ -183,7 +184,9 @@ fn is_allocated(state: &State, service: &Service) -> bool {
         None => wanted.is_empty() && ports(service).is_empty(),
         Some(endpoint) => {
             endpoint.spec == spec.endpoint
-                && wanted.iter().all(|n| endpoint.virtual_ips.iter().any(|v| v.network_id == n.target))
+                && wanted.iter().all(|network| {
+                    endpoint.virtual_ips.iter().any(|virtual_ip| virtual_ip.network_id == network.target)
+                })
         }
     }
 }
@@ -232,7 +235,7 @@ fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
     let mut next_in = |queue: usize| queues[queue].next().map(|task| ((task.is_blocked(), task.id()), (task, queue)));
     let mut heads: BTreeMap<_, _> = (0..count).filter_map(&mut next_in).collect();
     while let Some((_, (task, queue))) = heads.pop_first() {
-        let Some(service) = view.service(task.service_id()).filter(|s| !s.removing) else { continue };
+        let Some(service) = view.service(task.service_id()).filter(|service| !service.removing) else { continue };
         let Some(spec) = view.spec_of(task) else { continue };
         let obstacle = obstacles.entry(task.service_id()).or_insert_with(|| lack_of_endpoint(&view, &service, pools));
         let mut allocate = |pools: &mut Pools, claim, predecessor: Option<&Task>| match obstacle {
@@ -450,14 +453,14 @@ pub fn nodes(draft: &mut Draft<'_>, nodes: &mut DirtyObjects<Node>, pools: &mut 
         let nodes = difference.nodes.iter().filter_map(|(_, new)| Some(new.as_ref()?.id()));
         difference.hosts().chain(nodes).map(NodeId::to_owned).collect()
     };
-    let dirty = nodes.take(&view, changed, || view.nodes().map(|n| n.id().to_owned()).collect());
-    let ingress = view.ingress().map(|n| n.id());
+    let dirty = nodes.take(&view, changed, || view.nodes().map(|node| node.id().to_owned()).collect());
+    let ingress = view.ingress().map(|network| network.id());
     for node in dirty.iter().filter_map(|id| view.node(id)) {
-        let needed = view.tasks_of_node(node.id()).filter(|t| t.occupies_node()).flat_map(|t| &t.networks);
+        let needed = view.tasks_of_node(node.id()).filter(|task| task.occupies_node()).flat_map(|task| &task.networks);
         let needed = needed.filter(|network| network.config.is_none());
-        let mut wanted: BTreeSet<&NetworkId> = needed.map(|n| n.network_id()).collect();
+        let mut wanted: BTreeSet<&NetworkId> = needed.map(|attachment| attachment.network_id()).collect();
         wanted.extend(ingress);
-        let has: BTreeSet<&NetworkId> = node.attachments.iter().map(|a| a.network_id()).collect();
+        let has: BTreeSet<&NetworkId> = node.attachments.iter().map(|attachment| attachment.network_id()).collect();
         let attachments: Vec<NodeAttachment> = wanted
             .difference(&has)
             .filter_map(|network| {

@@ -85,7 +85,7 @@ impl Error {
 /// validated both.
 pub fn plan(state: &State, config: &IpamConfig, more: &[IpamConfig]) -> Result<FixedProperties, Error> {
     let used: Vec<(Ipv4Net, &Network)> =
-        state.networks().flat_map(|n| subnets_of(n).map(|subnet| (subnet, n.as_ref()))).collect();
+        state.networks().flat_map(|network| subnets_of(network).map(|subnet| (subnet, network.as_ref()))).collect();
     let subnet = match parse_subnet(&config.subnet) {
         Ok(wanted) => {
             check_free(state, wanted, &used)?;
@@ -97,7 +97,7 @@ pub fn plan(state: &State, config: &IpamConfig, more: &[IpamConfig]) -> Result<F
         Some(gateway) => format_address(gateway),
         None => subnet.host().to_string(),
     };
-    let mut vnis: Vec<u32> = state.networks().map(|n| n.vni).collect();
+    let mut vnis: Vec<u32> = state.networks().map(|network| network.vni).collect();
     vnis.sort_unstable();
     let vni = (FIRST_VNI..=LAST_VNI).find(|vni| vnis.binary_search(vni).is_err()).ok_or(Error::NoVni)?;
     let mut further: Vec<Ipv4Net> = Vec::new();
@@ -117,7 +117,8 @@ pub fn plan(state: &State, config: &IpamConfig, more: &[IpamConfig]) -> Result<F
 pub(super) fn free_subnet(state: &State, sizes: RangeInclusive<u8>) -> Option<Ipv4Net> {
     let hosts = node_addresses(state).map(|(address, _)| Ipv4Net::from(address));
     let gateways = gateways(state).map(|(subnet, _)| subnet);
-    let taken: Vec<Ipv4Net> = state.networks().flat_map(|n| subnets_of(n)).chain(hosts).chain(gateways).collect();
+    let taken: Vec<Ipv4Net> =
+        state.networks().flat_map(|network| subnets_of(network)).chain(hosts).chain(gateways).collect();
     let all = taken.iter().copied().chain(host_networks(state).map(|(subnet, _)| subnet)).collect();
     let avoiding = |used: &Vec<Ipv4Net>| {
         let used = Ipv4Net::aggregate(used);

@@ -278,12 +278,14 @@ mod tests {
         let existing = |address: u32| address.is_multiple_of(3) || (1030..1100).contains(&address);
         let base = parse_address("10.9.0.0").unwrap_or_default();
         let network = Network { gateway: "10.9.0.1".into(), last_address: "10.9.4.0".into(), ..network("10.9.0.0/21") };
-        let attachment = |n: u32| NodeAttachment { network_id: "net".into(), address: format_address(base + n) };
-        let node = |n: u32| Node { id: format!("{n}"), attachments: vec![attachment(n)], ..Node::default() };
-        let nodes = (2..2047).filter(|n| existing(*n)).map(|n| Action::put(node(n)));
+        let attachment =
+            |number: u32| NodeAttachment { network_id: "net".into(), address: format_address(base + number) };
+        let node =
+            |number: u32| Node { id: format!("{number}"), attachments: vec![attachment(number)], ..Node::default() };
+        let nodes = (2..2047).filter(|number| existing(*number)).map(|number| Action::put(node(number)));
         let state = state_after(std::iter::once(Action::put(network)).chain(nodes).collect());
         let mut pools = Pools::default();
         let taken: Vec<u32> = std::iter::from_fn(|| pools.take(&state, NET)).map(|address| address - base).collect();
-        assert_eq!(taken, (1025..2047).chain(2..1025).filter(|n| !existing(*n)).collect::<Vec<_>>());
+        assert_eq!(taken, (1025..2047).chain(2..1025).filter(|number| !existing(*number)).collect::<Vec<_>>());
     }
 }

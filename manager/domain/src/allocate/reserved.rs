@@ -24,7 +24,8 @@ pub struct Reserved {
 impl Reserved {
     /// Includes the ports of all managers.
     pub fn of(state: &State) -> Self {
-        let addresses = state.managers().filter_map(|n| n.manager.as_ref()).map(|m| m.address.as_str());
+        let addresses =
+            state.managers().filter_map(|node| node.manager.as_ref()).map(|manager| manager.address.as_str());
         let managers = addresses.filter_map(port).chain([MANAGER_PORT]).collect();
         Self { managers, data_path: defaults::data_path_port(state) }
     }

@@ -102,7 +102,7 @@ impl SlotSet {
 pub(crate) fn tasks_in<'a>(view: &'a State, service: &Service, slot: &OwnedSlotKey) -> Vec<&'a Arc<Task>> {
     match slot {
         OwnedSlotKey::Node(node) => {
-            view.tasks_of_node(node).filter(|t| t.service_id == service.id && t.slot == 0).collect()
+            view.tasks_of_node(node).filter(|task| task.service_id == service.id && task.slot == 0).collect()
         }
         OwnedSlotKey::Number(number) => view.tasks_of_slot(service.id(), *number).collect(),
     }

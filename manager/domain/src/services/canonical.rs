@@ -62,14 +62,17 @@ pub fn same_meaning(one: &ServiceSpec, other: &ServiceSpec) -> bool {
 
 /// The form of a specification that is equal for all that mean the same.
 pub fn canonical(spec: &ServiceSpec) -> ServiceSpec {
-    let policy =
-        |config: Option<&UpdateConfig>| Some(defaults::update(config)).filter(|c| *c != defaults::update(None));
+    let policy = |config: Option<&UpdateConfig>| {
+        Some(defaults::update(config)).filter(|config| *config != defaults::update(None))
+    };
     let mut endpoint = spec.endpoint().clone();
     for port in &mut endpoint.ports {
         make_set(&mut port.host_ips);
         make_set(&mut port.sources);
     }
-    endpoint.ports.sort_by_key(|p| (p.target_port, p.protocol, p.mode, p.published_port, p.name.clone()));
+    endpoint
+        .ports
+        .sort_by_key(|port| (port.target_port, port.protocol, port.mode, port.published_port, port.name.clone()));
     ServiceSpec {
         annotations: spec.annotations.clone(),
         task: Some(canonical_task(spec.task())),

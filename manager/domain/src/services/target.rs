@@ -37,7 +37,13 @@ impl<'a> Target<'a> {
         // Only the ingress network is not part of the task's specification: it follows from published ports and host
         // names.
         let (networks, unused_ingress) = if uses_ingress(spec) {
-            (networks_of(state, service, spec.task()).into_iter().map(|n| n.target.into()).collect(), None)
+            (
+                networks_of(state, service, spec.task())
+                    .into_iter()
+                    .map(|attachment| attachment.target.into())
+                    .collect(),
+                None,
+            )
         } else {
             (Vec::new(), state.ingress().map(|network| network.id().to_owned()))
         };
@@ -92,8 +98,10 @@ fn has_ports_and_networks(
     networks: &[OwnedNetworkId],
     unused_ingress: Option<&NetworkId>,
 ) -> bool {
-    let attached = |network: &OwnedNetworkId| task.networks.iter().any(|n| *network == n.network_id());
-    let leaves = !task.observed().is_terminal() && task.networks.iter().any(|n| Some(n.network_id()) == unused_ingress);
+    let attached =
+        |network: &OwnedNetworkId| task.networks.iter().any(|attachment| *network == attachment.network_id());
+    let leaves = !task.observed().is_terminal()
+        && task.networks.iter().any(|network| Some(network.network_id()) == unused_ingress);
     !leaves
         && task.http_port == service.spec().task_http_port()
         && task.http_listeners == service.spec().task_http_listeners()
@@ -163,7 +171,10 @@ mod tests {
         };
         let running = |spec_version, networks: &[&str]| Task {
             spec_version,
-            networks: networks.iter().map(|n| TaskNetwork { network_id: (*n).into(), ..Default::default() }).collect(),
+            networks: networks
+                .iter()
+                .map(|id| TaskNetwork { network_id: (*id).into(), ..Default::default() })
+                .collect(),
             status: Some(TaskStatus { state: TaskState::Running.into(), ..Default::default() }),
             ..Default::default()
         };

@@ -299,9 +299,9 @@ fn departures(state: &State, consumer: Consumer<'_>) -> Vec<String> {
         let old = predecessor(state, consumer, mount).filter(is_left)?;
         let (target, node) = (&mount.target, &old.hostname);
         Some(format!(
-            "leaves the data of {target} in {} on {node}, and uses {} instead",
-            described(&old.id),
-            described(&new.source)
+            "will no longer see its data at {target}, because it mounts {} there; the data stays in {} on {node}",
+            described(&new.source),
+            described(&old.id)
         ))
     };
     consumer.container().exclusive_mounts().filter_map(departure).collect()
@@ -323,21 +323,24 @@ fn losses(state: &State, consumer: Consumer<'_>) -> Vec<String> {
         // A source that has to exist may be a file with settings, which can travel with the stack instead.
         let is_data = former.is_of_node() || former.create_source;
         let volume = old.volume(state, &old.binding(former, 1)?, 1).filter(|volume| is_data && volume.has_data)?;
-        let instead = match mounts.iter().find(|new| new.target == former.target && !new.source.is_empty()) {
+        let cause = match mounts.iter().find(|new| new.target == former.target && !new.source.is_empty()) {
             None if mounts.iter().all(|new| new.source != former.source) => {
-                "no longer mounts persistent storage there".to_owned()
+                "it mounts no persistent storage there".to_owned()
             }
             Some(new)
                 if new.source != former.source
                     && (old.container().mounts.iter().any(|other| other.source == new.source)
                         || exists(state, consumer, new)) =>
             {
-                format!("uses {} instead", described(&new.source))
+                format!("it mounts {} there", described(&new.source))
             }
             _ => return None,
         };
         let (target, node) = (&former.target, &volume.hostname);
-        Some(format!("leaves the data of {target} in {} on {node}, and {instead}", described(&volume.id)))
+        Some(format!(
+            "will no longer see its data at {target}, because {cause}; the data stays in {} on {node}",
+            described(&volume.id)
+        ))
     };
     old.container().exclusive_mounts().filter_map(loss).collect()
 }

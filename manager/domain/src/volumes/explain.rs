@@ -100,7 +100,10 @@ pub(super) fn apart(state: &State, sources: &BTreeMap<OwnedNodeId, String>) -> H
 pub(super) fn no_common_node<'a>(source: &str, services: impl Iterator<Item = &'a str>) -> Hinted {
     let services = names(services.map(str::to_owned));
     Hinted::new(
-        format!("no node with {} would satisfy the constraints of {services}", described(source)),
+        format!(
+            "{} can't be used, because no node that could hold it meets the constraints of {services}",
+            described(source)
+        ),
         "services that share data run on one node: change their constraints, or give each its own volume",
     )
 }

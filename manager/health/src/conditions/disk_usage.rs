@@ -13,7 +13,8 @@ use super::subjects;
 /// A finding for each consumer that still exists.
 pub(super) fn consumers(state: &State, node: &Node, disk: &DiskFault) -> Vec<Finding> {
     let describe = |consumer: &DiskConsumer| {
-        let usage = usage(consumer, node, disk.inodes);
+        let amount = amount_on_node(consumer, node, disk.inodes);
+        let usage = format!("uses {amount}");
         let name = &consumer.name;
         match consumer.kind() {
             // The measurement can be minutes older than the node's list of volumes.
@@ -33,7 +34,7 @@ pub(super) fn consumers(state: &State, node: &Node, disk: &DiskFault) -> Vec<Fin
                 Some(of_volume(state, name, "the standby copy of volume", &usage).hint(hint))
             }
             DiskConsumerKind::RetainedCopy => Some(of_retained_copy(state, node, name, &usage)),
-            DiskConsumerKind::PoolHeadroom => Some(of_pool_headroom(node, &usage)),
+            DiskConsumerKind::PoolHeadroom => Some(of_pool_headroom(node, &amount)),
             DiskConsumerKind::WritableLayer => of_container(state, node, consumer, &usage, "writable layer"),
             DiskConsumerKind::Logs => of_container(state, node, consumer, &usage, "log"),
         }
@@ -41,11 +42,11 @@ pub(super) fn consumers(state: &State, node: &Node, disk: &DiskFault) -> Vec<Fin
     disk.consumers.iter().filter_map(describe).collect()
 }
 
-/// For example: `uses 12 GB on n2 and is growing (+300 MB since the disk ran low)`.
-fn usage(consumer: &DiskConsumer, node: &Node, counts_inodes: bool) -> String {
+/// For example: `12 GB on n2 and is growing (+300 MB since the disk ran low)`.
+fn amount_on_node(consumer: &DiskConsumer, node: &Node, counts_inodes: bool) -> String {
     let amount = |number: u64| if counts_inodes { format!("{number} inodes") } else { size(number) };
     let bound = if consumer.partial { "at least " } else { "" };
-    let usage = format!("uses {bound}{} on {}", amount(consumer.used), node.name());
+    let usage = format!("{bound}{} on {}", amount(consumer.used), node.name());
     match consumer.growth {
         0 => usage,
         growth => format!("{usage} and is growing (+{} since the disk ran low)", amount(growth)),
@@ -74,8 +75,8 @@ fn of_retained_copy(state: &State, node: &Node, name: &str, usage: &str) -> Find
     of_volume(state, name, "the retained copy of volume", usage).hint(hint)
 }
 
-fn of_pool_headroom(node: &Node, usage: &str) -> Finding {
-    let message = format!("the empty part of the btrfs image for standby copies {usage}");
+fn of_pool_headroom(node: &Node, amount: &str) -> Finding {
+    let message = format!("unused space in the btrfs image for standby copies takes {amount}");
     let hint = format!(
         "the image is removed when {} has no volume with a standby, no standby copy, and no retained or former copy \
          of either: skep volume ls --all",

@@ -64,7 +64,8 @@ impl Delta {
         let networks = changes.networks.into_iter().filter(|((id, _), _)| new.network(id).is_some());
         let runs_router =
             |state, node: &Option<Arc<Node>>| node.as_ref().is_some_and(|node| routing::runs_router(state, node));
-        let has_other_routers = difference.nodes.iter().any(|(a, b)| runs_router(old, a) != runs_router(new, b));
+        let has_other_routers =
+            difference.nodes.iter().any(|(before, after)| runs_router(old, before) != runs_router(new, after));
         let may_route_otherwise = routing::assignments::may_differ(&difference);
         let mut delta = Self {
             routes: (has_other_routers || may_route_otherwise).then(|| all_routes(new)),
@@ -223,7 +224,7 @@ impl Changes<'_> {
         }
         for (old, new) in &difference.nodes {
             self.node(old.as_deref(), new.as_deref());
-            self.nodes.extend(old.iter().chain(new).map(|n| n.id().to_owned()));
+            self.nodes.extend(old.iter().chain(new).map(|node| node.id().to_owned()));
         }
         for id in difference.hosts() {
             self.node(self.old.node(id).as_deref(), self.new.node(id).as_deref());
@@ -299,23 +300,25 @@ impl Changes<'_> {
     }
 
     fn task(&mut self, old: Option<&Task>, new: Option<&Task>) {
-        let Some(id) = new.or(old).map(|t| t.id()) else { return };
+        let Some(id) = new.or(old).map(|task| task.id()) else { return };
         for task in [old, new].into_iter().flatten().filter(|task| !task.host_ports.is_empty()) {
             self.publishers.extend(task.node_id().map(NodeId::to_owned));
         }
-        let attached = [old, new].into_iter().flatten().flat_map(|t| &t.networks);
-        for network in attached.map(|n| n.network_id()).collect::<BTreeSet<_>>() {
-            let before = old.and_then(|t| network::endpoint(self.old, t, network));
-            let after = new.and_then(|t| network::endpoint(self.new, t, network));
+        let attached = [old, new].into_iter().flatten().flat_map(|task| &task.networks);
+        for network in attached.map(|attachment| attachment.network_id()).collect::<BTreeSet<_>>() {
+            let before = old.and_then(|task| network::endpoint(self.old, task, network));
+            let after = new.and_then(|task| network::endpoint(self.new, task, network));
             self.item(network, AssignmentKind::Endpoint, id, before, after);
         }
     }
 
     fn service(&mut self, old: Option<&Service>, new: Option<&Service>) {
-        let Some(id) = new.or(old).map(|s| s.id()) else { return };
-        let reached = [old, new].into_iter().flatten().flat_map(|s| &s.endpoint().virtual_ips);
-        for network in reached.map(|v| v.network_id()).collect::<BTreeSet<_>>() {
-            let item = |state, s: Option<&Service>| s.and_then(|s| network::service(state, s, network));
+        let Some(id) = new.or(old).map(|service| service.id()) else { return };
+        let reached = [old, new].into_iter().flatten().flat_map(|service| &service.endpoint().virtual_ips);
+        for network in reached.map(|virtual_ip| virtual_ip.network_id()).collect::<BTreeSet<_>>() {
+            let item = |state, service: Option<&Service>| {
+                service.and_then(|service| network::service(state, service, network))
+            };
             self.item(network, AssignmentKind::Service, id, item(self.old, old), item(self.new, new));
         }
         // Assignments of tasks include the name and the labels of the service.
@@ -336,10 +339,10 @@ impl Changes<'_> {
     }
 
     fn node(&mut self, old: Option<&Node>, new: Option<&Node>) {
-        let Some(id) = new.or(old).map(|n| n.id()) else { return };
-        let attachments = [old, new].into_iter().flatten().flat_map(|n| &n.attachments);
-        for network in attachments.map(|a| a.network_id()).collect::<BTreeSet<_>>() {
-            let item = |n: Option<&Node>| n.and_then(|n| network::peer(n, network));
+        let Some(id) = new.or(old).map(|node| node.id()) else { return };
+        let attachments = [old, new].into_iter().flatten().flat_map(|node| &node.attachments);
+        for network in attachments.map(|attachment| attachment.network_id()).collect::<BTreeSet<_>>() {
+            let item = |node: Option<&Node>| node.and_then(|node| network::peer(node, network));
             let (before, after, key) = (item(old), item(new), || (AssignmentKind::Peer, id.to_string()));
             if network::is_divided(self.new, network) {
                 let of_host = |state: &State, peer: &Option<Kind>| peer.clone().filter(|_| state.is_host(network, id));

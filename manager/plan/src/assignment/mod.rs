@@ -91,15 +91,15 @@ fn own(
             && confinement::is_untrusted_by_routers(state, node),
     };
     put(&mut set, AssignmentKind::Node, &node.id, Kind::Node(itself));
-    let mut wanted: BTreeSet<OwnedNetworkId> = state.ingress().iter().map(|n| n.id().to_owned()).collect();
+    let mut wanted: BTreeSet<OwnedNetworkId> = state.ingress().iter().map(|network| network.id().to_owned()).collect();
     for task in state.tasks_of_node(node.id()).filter(|task| task.occupies_node()) {
         debug_assert_eq!(task.node_id(), Some(node.id()), "a node would receive the secrets of another node's task");
         if let Some(spec) = state.spec_of(task) {
             put_files(state, &mut set, &spec);
         }
-        wanted.extend(task.networks.iter().map(|n| n.network_id().to_owned()));
+        wanted.extend(task.networks.iter().map(|network| network.network_id().to_owned()));
     }
-    let attached = |network: &NetworkId| node.attachments.iter().any(|a| a.network_id() == network);
+    let attached = |network: &NetworkId| node.attachments.iter().any(|attachment| attachment.network_id() == network);
     wanted.retain(|network| attached(network) && state.network(network).is_some());
     (wanted, set)
 }

@@ -44,7 +44,7 @@ pub fn items(state: &State, network_id: &NetworkId) -> Vec<Assignment> {
 
 fn items_in(state: &State, network_id: &NetworkId, scope: Scope) -> Vec<Assignment> {
     let Some(found) = state.network(network_id) else { return Vec::new() };
-    let services = state.services().filter_map(|s| service(state, s, network_id));
+    let services = state.services().filter_map(|stored| service(state, stored, network_id));
     // All nodes and running tasks on the network own an address there.
     let holders = state.addresses_of(network_id).filter_map(|(_, owner)| match owner {
         Owner::Node(id) if scope == Scope::Entry && !state.is_host(network_id, id) => None,
@@ -113,7 +113,7 @@ fn subnets_with_gateways(network: &Network) -> Vec<String> {
 
 /// The assignment for a node, if it is on the network.
 pub(super) fn peer(node: &Node, network_id: &NetworkId) -> Option<Kind> {
-    let attachment = node.attachments.iter().find(|a| a.network_id() == network_id)?;
+    let attachment = node.attachments.iter().find(|attachment| attachment.network_id() == network_id)?;
     Some(Kind::Peer(NetworkPeer {
         node_id: node.id.clone(),
         data_path_address: data_path_address(node).to_owned(),
@@ -131,14 +131,18 @@ pub(super) fn data_path_address(node: &Node) -> &str {
 /// The assignment for a service, if it is on the network.
 pub(super) fn service(state: &State, service: &Service, network_id: &NetworkId) -> Option<Kind> {
     let endpoint = service.endpoint();
-    let virtual_ip =
-        endpoint.virtual_ips.iter().find(|v| v.network_id() == network_id).filter(|_| service.one_off().is_none())?;
+    let virtual_ip = endpoint
+        .virtual_ips
+        .iter()
+        .find(|virtual_ip| virtual_ip.network_id() == network_id)
+        .filter(|_| service.one_off().is_none())?;
 
     // Another service may already have the name and the ports of a service that is being removed. Open connections
     // continue.
     let named = !service.removing;
-    let attached = service.spec().task().networks.iter().find(|n| n.target() == network_id).filter(|_| named);
-    let ports = endpoint.ports.iter().filter(|p| named && is_mesh(p)).cloned();
+    let attached =
+        service.spec().task().networks.iter().find(|network| network.target() == network_id).filter(|_| named);
+    let ports = endpoint.ports.iter().filter(|port| named && is_mesh(port)).cloned();
     let (bound_ports, ports) = ports.partition(PortConfig::is_bound);
     Some(Kind::Service(ServiceAssignment {
         id: service.id.clone(),
@@ -146,15 +150,18 @@ pub(super) fn service(state: &State, service: &Service, network_id: &NetworkId) 
         virtual_ip: virtual_ip.address.clone(),
         ports,
         bound_ports,
-        aliases: attached.map(|n| n.aliases.clone()).unwrap_or_default(),
+        aliases: attached.map(|attachment| attachment.aliases.clone()).unwrap_or_default(),
         groups: state.settings(service).groups.iter().cloned().collect(),
     }))
 }
 
 /// The assignment for the endpoint of a task, if the task is on a node and on the network.
 pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Option<Kind> {
-    let attached =
-        task.networks.iter().find(|n| n.network_id() == network_id).filter(|n| task.occupies_node() && !n.inherited)?;
+    let attached = task
+        .networks
+        .iter()
+        .find(|network| network.network_id() == network_id)
+        .filter(|network| task.occupies_node() && !network.inherited)?;
     let ready = task.is_ready() && !state.node_of(task).is_some_and(|node| is_unreachable(&node));
     debug_assert!(
         !ready || task.deregistered_version == 0,
@@ -167,7 +174,7 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
         service_id: task.service_id.clone(),
         name: task.name.clone(),
         node_id: task.node_id.clone(),
-        data_path_address: state.node_of(task).map(|n| data_path_address(&n).to_owned()).unwrap_or_default(),
+        data_path_address: state.node_of(task).map(|node| data_path_address(&node).to_owned()).unwrap_or_default(),
         address: attached.address.clone(),
         ipv6_address: attached.ipv6_address.clone(),
         ready,
@@ -203,8 +210,9 @@ mod tests {
 
     #[test]
     fn a_large_change_is_split_into_messages() {
-        let endpoint = |n: usize| {
-            let endpoint = ServiceEndpoint { task_id: n.to_string(), name: "x".repeat(1000), ..Default::default() };
+        let endpoint = |number: usize| {
+            let endpoint =
+                ServiceEndpoint { task_id: number.to_string(), name: "x".repeat(1000), ..Default::default() };
             Assignment { kind: Some(Kind::Endpoint(endpoint)) }
         };
         let put: Vec<_> = (0..3000).map(endpoint).collect();

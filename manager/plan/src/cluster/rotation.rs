@@ -81,7 +81,7 @@ mod tests {
             let found: Vec<bool> = nodes.iter().map(|node| is_outdated(&cluster, node)).collect();
             assert_eq!(found, outdated, "{what}");
             let nodes = nodes.into_iter().enumerate();
-            let nodes = nodes.map(|(n, node)| Action::put(Node { id: n.to_string(), ..node }));
+            let nodes = nodes.map(|(number, node)| Action::put(Node { id: number.to_string(), ..node }));
             let actions = std::iter::once(Action::put(cluster)).chain(nodes).collect();
             let mut state = State::default();
             let _ = state.apply(1, &Command { actions, ..Command::default() });

@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn attempts_are_counted_within_the_window() {
         let runs = |count: i64, length: i64| -> Vec<Row> {
-            (0..count).map(|n| (n * 100, 0, n * 100 + length, TaskState::Failed, 1)).collect()
+            (0..count).map(|index| (index * 100, 0, index * 100 + length, TaskState::Failed, 1)).collect()
         };
         for (count, length, attempts, window, expected) in [
             (1, 10, 2, 0, true),
@@ -233,7 +233,7 @@ mod tests {
     fn quick_ends_in_a_row_are_followed_by_longer_pauses() {
         const S: i64 = SECOND;
         let (failed, complete, rejected) = (TaskState::Failed, TaskState::Complete, TaskState::Rejected);
-        let row = |n: i64| -> Row { (n * S, 0, n * S + 1, failed, 1) };
+        let row = |index: i64| -> Row { (index * S, 0, index * S + 1, failed, 1) };
         let row_of = |count: i64| (0..count).map(row).collect::<Vec<_>>();
         let with = |count: i64, at: usize, changed: Row| {
             let mut rows = row_of(count);

@@ -97,7 +97,7 @@ fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>, surplus: u
     }
     let only_by_number = has_numbered_volumes(service);
     let (mut removed, mut disconnected, mut running) = (Vec::new(), Vec::new(), Vec::new());
-    for (key, slot) in slots.iter().rev().filter(|(_, s)| s.is_filled()) {
+    for (key, slot) in slots.iter().rev().filter(|(_, slot)| slot.is_filled()) {
         match slot.current.filter(|task| !only_by_number && task.counts_as_running()) {
             Some(task) if state.absent_node_of(task).is_some() && !is_tied(state, task) => disconnected.push(*key),
             Some(task) => running.push((*key, state.node_of(task))),

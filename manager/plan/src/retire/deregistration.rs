@@ -102,7 +102,7 @@ fn is_acknowledged(
     let is_behind = |node: &Node| {
         inputs.heartbeats.get(node.id()).map_or(0, |heartbeat| heartbeat.acknowledged) < generation
             && node_state(node) == NodeState::Ready
-            && node.attachments.iter().any(|a| a.network_id() == network_id)
+            && node.attachments.iter().any(|attachment| attachment.network_id() == network_id)
             && (is_ingress || state.is_host(network_id, node.id()))
     };
     match is_ingress {

@@ -42,7 +42,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyHistory) {
         let (last, before) = (dirty.occupancy.remove(&id), draft.activity());
         match view.service(&id) {
             None => {
-                let ended = view.tasks_of_service(&id).filter(|t| t.observed().is_terminal());
+                let ended = view.tasks_of_service(&id).filter(|task| task.observed().is_terminal());
                 ended.for_each(|task| draft.remove(task.id()));
             }
             Some(service) if service.removing => complete_removal(draft, &view, &service, &part),
@@ -57,7 +57,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyHistory) {
         }
     }
     // The state refuses to remove a network on which a task or a service has an address.
-    for network in view.networks().filter(|n| n.removing) {
+    for network in view.networks().filter(|network| network.removing) {
         draft.remove(network.id());
     }
 }
@@ -154,6 +154,6 @@ fn reap(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize, slot_removed:
 
 /// Whether a slot has a task in service, or its newest task ended by itself. `tasks`: the newest first.
 fn is_filled(tasks: &[&Arc<Task>]) -> bool {
-    tasks.iter().any(|t| t.in_service())
-        || tasks.iter().find(|t| !t.withdrawn).is_some_and(|t| t.deregistered_version == 0)
+    tasks.iter().any(|task| task.in_service())
+        || tasks.iter().find(|task| !task.withdrawn).is_some_and(|task| task.deregistered_version == 0)
 }

@@ -157,13 +157,23 @@ pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
         missing_plugin: spec.container().mounts.iter().any(|mount| mount.missing_driver().is_some()),
         host_ports: &task.host_ports,
         max_replicas: placement.max_replicas,
-        networks: task.networks.iter().filter(|n| n.config.is_none()).map(|n| n.network_id()).collect(),
+        networks: task
+            .networks
+            .iter()
+            .filter(|network| network.config.is_none())
+            .map(|network| network.network_id())
+            .collect(),
         unbound: Vec::new(),
         bound: Vec::new(),
         ties: BTreeMap::new(),
         has_data: spec.container().exclusive_mounts().next().is_some()
             || service.as_ref().is_some_and(|service| skep_domain::volumes::reads_node_files(service.spec())),
-        volumes: spec.container.iter().flat_map(|c| c.volumes_of_node()).map(|m| m.source.clone()).collect(),
+        volumes: spec
+            .container
+            .iter()
+            .flat_map(|container| container.volumes_of_node())
+            .map(|mount| mount.source.clone())
+            .collect(),
     })
 }
 
@@ -204,5 +214,5 @@ pub(super) fn next_task_after_move(view: &State, service: &Service, slot: u64) -
 }
 
 pub(super) fn reservation(spec: &TaskSpec) -> Resources {
-    spec.resources.as_ref().and_then(|r| r.reservations).unwrap_or_default()
+    spec.resources.as_ref().and_then(|resources| resources.reservations).unwrap_or_default()
 }

@@ -309,7 +309,7 @@ impl NodeTable {
     pub(super) fn failing(&self, view: &State, service_id: &ServiceId, now: UnixTime) -> Vec<usize> {
         let mut failures: BTreeMap<usize, usize> = BTreeMap::new();
         // Tasks that were replaced or told to stop are not among them, even if their node reports a failure later.
-        for task in view.failed_tasks(service_id).filter(|t| is_recent(t, now)) {
+        for task in view.failed_tasks(service_id).filter(|task| is_recent(task, now)) {
             if let Some(at) = self.index_of_task(task) {
                 *failures.entry(at).or_default() += 1;
             }
@@ -484,7 +484,8 @@ impl Row {
 
     fn refusal(&self, counts: &NodeCounts, group: &Group<'_>, full: &[&NetworkId]) -> Option<Refusal> {
         let replicas = || counts.present(&self.id).saturating_add_signed(self.more_replicas);
-        let attached = |network: &&NetworkId| self.node.attachments.iter().any(|a| a.network_id() == *network);
+        let attached =
+            |network: &&NetworkId| self.node.attachments.iter().any(|attachment| attachment.network_id() == *network);
         if !self.available {
             Some(Refusal::NotReady)
         } else if let Some(found) = self.taint.filter(|found| found.prevents_starts()) {
@@ -495,7 +496,7 @@ impl Row {
             Some(Refusal::Resources)
         } else if group.missing_plugin {
             Some(Refusal::Plugin)
-        } else if ports(group.host_ports).any(|p| self.host_ports.contains(&p)) {
+        } else if ports(group.host_ports).any(|port| self.host_ports.contains(&port)) {
             Some(Refusal::HostPort)
         } else if group.max_replicas != 0 && u64::from(replicas()) >= group.max_replicas {
             Some(Refusal::MaxReplicas)

@@ -172,10 +172,9 @@ impl Inner {
         }
         self.check_removal(id).await?;
         let leader = self.transfer_leadership(None, &deadline).await?;
-        let (mut client, _) = self
-            .pool
-            .client(&leader.address, Purpose::Control)
-            .map_err(|e| Error::Membership(format!("the new leader at {} is not reachable: {e}", leader.address)))?;
+        let (mut client, _) = self.pool.client(&leader.address, Purpose::Control).map_err(|error| {
+            Error::Membership(format!("the new leader at {} is not reachable: {error}", leader.address))
+        })?;
         let request = v1::RaftRemoveMemberRequest { to: leader.id, id, from: self.config.node };
         match timeout_at(deadline.end, client.remove_member(request)).await {
             Ok(Ok(_)) => Ok(()),

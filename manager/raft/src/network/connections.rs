@@ -60,7 +60,7 @@ pub(crate) fn connect_with(dialer: Arc<dyn Dialer>) -> Connect {
             }
             request
         });
-        Ok(Connection::new(channel.map_err(|e| tonic::Status::from_error(e.into()))))
+        Ok(Connection::new(channel.map_err(|error| tonic::Status::from_error(error.into()))))
     };
     Connect { open: Box::new(open), port: Box::new(move |address| port_dialer.port(address)) }
 }

@@ -32,7 +32,7 @@ async fn a_commit_travels_with_the_next_entries_or_alone() {
     let request = |(prev, entries, committed): (u64, u64, u64)| AppendEntriesRequest {
         vote: Vote::new_committed(2, 1),
         prev_log_id: Some(id(prev)),
-        entries: (1..=entries).map(|n| Entry { log_id: id(prev + n), payload: Payload::Blank }).collect(),
+        entries: (1..=entries).map(|offset| Entry { log_id: id(prev + offset), payload: Payload::Blank }).collect(),
         leader_commit: Some(id(committed)),
     };
     for (input, expected) in [

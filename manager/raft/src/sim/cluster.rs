@@ -227,7 +227,9 @@ impl Cluster {
     /// The members of the group as the leader knows them: Raft id, and whether it has a vote.
     pub(super) fn members(&self) -> Vec<(u64, bool)> {
         let leader = self.leader().and_then(|node| self.running(node));
-        leader.map_or_else(Vec::new, |leader| leader.raft.members().iter().map(|m| (m.id, m.voter)).collect())
+        leader.map_or_else(Vec::new, |leader| {
+            leader.raft.members().iter().map(|member| (member.id, member.voter)).collect()
+        })
     }
 
     /// The highest term that a running manager knows.
@@ -369,7 +371,7 @@ impl Cluster {
             return false;
         }
         let members = leader.raft.members();
-        let is_voter = |manager: &Manager| members.iter().any(|m| m.id == manager.raft_id && m.voter);
+        let is_voter = |manager: &Manager| members.iter().any(|member| member.id == manager.raft_id && member.voter);
         members.len() == self.managers.len() && self.managers.iter().all(is_voter)
     }
 

@@ -136,9 +136,9 @@ impl Storage for Disk {
         let mut bytes = 0;
         let tables = self.tables();
         tables.check(first, last)?;
-        let some = tables.entries.range(first..=last).enumerate().take_while(|(n, (_, entry))| {
+        let some = tables.entries.range(first..=last).enumerate().take_while(|(position, (_, entry))| {
             bytes += entry_bytes(entry);
-            *n == 0 || bytes <= max_bytes
+            *position == 0 || bytes <= max_bytes
         });
         Ok(some.map(|(_, (_, entry))| entry.clone()).collect())
     }

@@ -284,15 +284,15 @@ async fn random_faults(seed: u64) -> Result<usize, String> {
     timeline.print(&format!("{count} managers"));
     let next = Arc::new(AtomicU64::new(1));
     let clients: Vec<_> = (0..CLIENTS)
-        .map(|n| {
+        .map(|number| {
             let (running, invariants) = (Arc::clone(&cluster.running), Arc::clone(&cluster.invariants));
-            tokio::spawn(client(seed ^ (n << 32), running, invariants, Arc::clone(&next)))
+            tokio::spawn(client(seed ^ (number << 32), running, invariants, Arc::clone(&next)))
         })
         .collect();
     let reads = Reads::default();
-    let readers = (1..=READERS).map(|n| {
+    let readers = (1..=READERS).map(|number| {
         let (running, invariants) = (Arc::clone(&cluster.running), Arc::clone(&cluster.invariants));
-        tokio::spawn(reads.clone().client(n, seed ^ (n << 40), running, invariants))
+        tokio::spawn(reads.clone().client(number, seed ^ (number << 40), running, invariants))
     });
     let clients: Vec<_> = clients.into_iter().chain(readers).collect();
     for _ in 0..STEPS {

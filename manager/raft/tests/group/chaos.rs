@@ -44,7 +44,7 @@ async fn load(cluster: &Cluster, round: u64, time: Duration) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_acknowledged_is_lost_under_many_faults() {
-    let seed = std::env::var("SKEP_CHAOS_SEED").ok().and_then(|s| s.parse().ok());
+    let seed = std::env::var("SKEP_CHAOS_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(|| u64::from(std::process::id()) * 2_654_435_761 + 1);
     eprintln!("SKEP_CHAOS_SEED={seed}");
     let mut rng = Rng(seed);

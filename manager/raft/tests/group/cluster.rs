@@ -38,12 +38,12 @@ async fn commands_are_replicated_to_all_managers() {
     }
     // Several commands of the largest allowed size.
     let big = "x".repeat((3 << 19) - 100);
-    let all = (0..8).map(|i| at_leader(&cluster, put(&format!("big{i}"), &big)));
+    let all = (0..8).map(|number| at_leader(&cluster, put(&format!("big{number}"), &big)));
     for done in futures::future::join_all(all).await {
         done.unwrap();
     }
-    assert!(cluster.ids().all(|id| cluster.raft(id).members().iter().all(|m| m.voter)));
-    let reaches_all = |id: u64| cluster.raft(id).members().iter().all(|m| m.reachable == Some(true));
+    assert!(cluster.ids().all(|id| cluster.raft(id).members().iter().all(|member| member.voter)));
+    let reaches_all = |id: u64| cluster.raft(id).members().iter().all(|member| member.reachable == Some(true));
     until("the leader reaches all members", || cluster.ids().any(reaches_all)).await;
     cluster.stop().await;
 }
@@ -89,7 +89,7 @@ async fn acknowledged_commands_survive_a_restart_of_all_managers() {
         let leader = cluster.leader().await;
         for chunk in 0..10 {
             let raft = cluster.raft(leader);
-            let all = (0..30).map(|i| raft.propose(put(&format!("{round}-{chunk}-{i}"), "v"), LONG));
+            let all = (0..30).map(|number| raft.propose(put(&format!("{round}-{chunk}-{number}"), "v"), LONG));
             for done in futures::future::join_all(all).await {
                 done.unwrap();
             }
@@ -127,7 +127,7 @@ async fn a_manager_that_was_down_for_long_gets_a_snapshot() {
     until("the leader has a snapshot", || cluster.raft(leader).snapshot_index().is_some()).await;
     assert_eq!(cluster.restores(away), 0);
     cluster.restart(away).await;
-    until("the manager caught up", || (0..300).all(|i| cluster.get(away, &format!("k{i}")).is_some())).await;
+    until("the manager caught up", || (0..300).all(|number| cluster.get(away, &format!("k{number}")).is_some())).await;
     assert_eq!(cluster.restores(away), 1, "it should have received one snapshot");
     // Then it receives log entries, and can restart from its own disk.
     cluster.propose_anywhere(put("after", "1"), LONG).await;
@@ -194,7 +194,10 @@ async fn a_follower_that_returns_does_not_disturb_the_leader() {
         writes += 1;
     }
     let members = || cluster.raft(leader).members().into_iter();
-    until("the follower is not reachable", || members().any(|m| m.id == follower && m.reachable == Some(false))).await;
+    until("the follower is not reachable", || {
+        members().any(|member| member.id == follower && member.reachable == Some(false))
+    })
+    .await;
     cluster.reconnect(follower);
     until("the follower caught up", || cluster.get(follower, "n") == Some((writes - 1).to_string())).await;
     assert!(cluster.leads(leader));
@@ -208,7 +211,7 @@ async fn managers_are_added_and_removed_while_writes_go_on() {
     let leader = cluster.leader().await;
     cluster.join(4).await;
     cluster.join(5).await;
-    assert_eq!(cluster.raft(leader).members().iter().filter(|m| m.voter).count(), 5);
+    assert_eq!(cluster.raft(leader).members().iter().filter(|member| member.voter).count(), 5);
     // Adding a member can be repeated.
     let address = cluster.address(5);
     cluster.raft(leader).add_member(5, &address).await.unwrap();
@@ -226,7 +229,7 @@ async fn managers_are_added_and_removed_while_writes_go_on() {
     cluster.kill(leader).await;
     let next = cluster.leader().await;
     assert_ne!(next, leader);
-    let ids: Vec<u64> = cluster.raft(next).members().into_iter().map(|m| m.id).collect();
+    let ids: Vec<u64> = cluster.raft(next).members().into_iter().map(|member| member.id).collect();
     assert!(!ids.contains(&leader) && !ids.contains(&4) && ids.len() == 3, "{ids:?}");
     cluster.raft(next).propose(put("still", "here"), LONG).await.unwrap();
     cluster.stop().await;
@@ -263,7 +266,7 @@ async fn members_can_not_be_removed_if_there_would_be_no_quorum() {
     let other = cluster.ids().find(|id| *id != leader && *id != failed).unwrap();
     cluster.kill(failed).await;
     until("the leader notices", || {
-        cluster.raft(leader).members().iter().any(|m| m.id == failed && m.reachable == Some(false))
+        cluster.raft(leader).members().iter().any(|member| member.id == failed && member.reachable == Some(false))
     })
     .await;
     let refused = cluster.raft(leader).remove_member(other).await.unwrap_err();
@@ -298,7 +301,7 @@ async fn force_new_cluster_recovers_from_a_lost_quorum() {
     cluster.force(survivor).await;
     assert_eq!(cluster.raft(survivor).members().len(), 1);
     cluster.raft(survivor).propose(put("new", "start"), LONG).await.unwrap();
-    assert!((0..20).all(|i| cluster.get(survivor, &format!("k{i}")).is_some()));
+    assert!((0..20).all(|number| cluster.get(survivor, &format!("k{number}")).is_some()));
     // New managers with empty directories can join.
     cluster.join(7).await;
     until("the new manager has all entries", || cluster.get(7, "k19").is_some() && cluster.get(7, "new").is_some())

@@ -90,7 +90,7 @@ async fn a_killed_manager_keeps_what_it_acknowledged() {
             for line in output.lines() {
                 let Ok(line) = line else { break };
                 // The test harness may have printed something on the same line.
-                let number = line.split("acknowledged ").nth(1).and_then(|n| n.parse::<u64>().ok());
+                let number = line.split("acknowledged ").nth(1).and_then(|number| number.parse::<u64>().ok());
                 seen.extend(number);
                 let since: &mut Instant = begun.get_or_insert_with(Instant::now);
                 if number.is_some() && since.elapsed() > moment {
@@ -108,7 +108,8 @@ async fn a_killed_manager_keeps_what_it_acknowledged() {
         raft.read_barrier(10 * SECOND).await.unwrap();
         {
             let entries = map.entries.lock().unwrap();
-            let lost: Vec<_> = acknowledged.iter().filter(|n| !entries.contains_key(&format!("n{n}"))).collect();
+            let lost: Vec<_> =
+                acknowledged.iter().filter(|number| !entries.contains_key(&format!("n{number}"))).collect();
             assert!(lost.is_empty(), "round {round}: {} acknowledged writes are gone, from {:?}", lost.len(), lost[0]);
         }
         raft.shutdown().await;

@@ -59,7 +59,7 @@ impl StateMachine for Map {
         let mut text = String::new();
         snapshot.read_to_string(&mut text)?;
         let entries = text.lines().filter_map(|line| line.split_once('\0'));
-        *self.entries.lock().unwrap() = entries.map(|(k, v)| (k.into(), v.into())).collect();
+        *self.entries.lock().unwrap() = entries.map(|(key, value)| (key.into(), value.into())).collect();
         self.restores.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
@@ -424,7 +424,7 @@ impl Cluster {
         for writers in [16, 256] {
             let (started, mut done) = (Instant::now(), 0);
             while started.elapsed() < SECOND {
-                let all = (0..writers).map(|i| raft.propose(put(&format!("k{i}"), "value"), deadline));
+                let all = (0..writers).map(|writer| raft.propose(put(&format!("k{writer}"), "value"), deadline));
                 done += futures::future::join_all(all).await.into_iter().map(Result::unwrap).count();
             }
             let rate = done as f64 / started.elapsed().as_secs_f64();

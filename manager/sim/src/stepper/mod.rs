@@ -185,29 +185,33 @@ impl Stepper {
     /// Checks that no task was stopped while it could receive traffic: all live balancers had removed it, five seconds
     /// had passed, or its node is down.
     fn check_stops(&self, before: &State) {
-        let up = |n: &Node| n.status.as_ref().is_some_and(|s| s.state() == NodeState::Ready);
-        for task in self.state.tasks().filter(|t| t.desired_state() > TaskState::Running && !t.networks.is_empty()) {
-            let Some(old) = before.task(task.id()).filter(|t| t.desired_state() <= TaskState::Running) else {
+        let up = |node: &Node| node.status.as_ref().is_some_and(|status| status.state() == NodeState::Ready);
+        for task in
+            self.state.tasks().filter(|task| task.desired_state() > TaskState::Running && !task.networks.is_empty())
+        {
+            let Some(old) = before.task(task.id()).filter(|task| task.desired_state() <= TaskState::Running) else {
                 continue;
             };
             let node = self.state.node_of(task);
-            if task.observed() != TaskState::Running || !node.is_some_and(|n| up(&n)) {
+            if task.observed() != TaskState::Running || !node.is_some_and(|node| up(&node)) {
                 continue;
             }
             assert_ne!(old.deregistered_version, 0, "{} was stopped in the middle of service", task.id);
-            let forgotten = self.state.nodes().filter(|n| up(n)).all(|n| {
+            let forgotten = self.state.nodes().filter(|node| up(node)).all(|node| {
                 // A node without a task on a network sends nothing there. It gets its next task after the removal of
                 // this one.
                 let sends =
-                    |id| before.is_host(id, n.id()) || before.ingress().is_some_and(|ingress| ingress.id() == id);
-                let mut common =
-                    n.attachments.iter().filter(|a| task.networks.iter().any(|t| t.network_id == a.network_id));
-                let shares = common.any(|a| sends(a.network_id()));
+                    |id| before.is_host(id, node.id()) || before.ingress().is_some_and(|ingress| ingress.id() == id);
+                let mut common = node
+                    .attachments
+                    .iter()
+                    .filter(|attachment| task.networks.iter().any(|wanted| wanted.network_id == attachment.network_id));
+                let shares = common.any(|attachment| sends(attachment.network_id()));
                 !shares
                     || self
                         .inputs()
                         .heartbeats
-                        .get(n.id())
+                        .get(node.id())
                         .is_some_and(|heartbeat| heartbeat.acknowledged >= old.deregistered_version)
             });
             assert!(

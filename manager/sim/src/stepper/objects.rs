@@ -107,7 +107,7 @@ impl Stepper {
 
     /// Changes a service's spec as the API does.
     pub fn update(&mut self, id: &str, change: impl FnOnce(&mut ServiceSpec)) {
-        let Some(service) = self.state.service(ServiceId::new(id)).filter(|s| !s.removing) else { return };
+        let Some(service) = self.state.service(ServiceId::new(id)).filter(|service| !service.removing) else { return };
         let mut spec = service.spec.clone().unwrap();
         change(&mut spec);
         let spec = validate::service(&self.state, spec, Some(&service)).unwrap();
@@ -116,7 +116,7 @@ impl Stepper {
 
     /// Removes a service, if it exists.
     pub fn remove(&mut self, id: &str) {
-        let Some(service) = self.state.service(ServiceId::new(id)).filter(|s| !s.removing) else { return };
+        let Some(service) = self.state.service(ServiceId::new(id)).filter(|service| !service.removing) else { return };
         self.must(vec![Action::put(Service { removing: true, ..service.as_ref().clone() })]);
     }
 
@@ -137,7 +137,7 @@ impl Stepper {
 
     /// The tasks of the service with this id.
     pub fn tasks(&self, service: &str) -> Vec<Task> {
-        self.state.tasks_of_service(ServiceId::new(service)).map(|t| t.as_ref().clone()).collect()
+        self.state.tasks_of_service(ServiceId::new(service)).map(|task| task.as_ref().clone()).collect()
     }
 
     /// Without `verified`, so that the results of two calls are equal if the same tasks serve.

@@ -123,8 +123,8 @@ fn nothing_changes_without_complete_and_recent_metrics() {
 fn nothing_changes_while_tasks_change() {
     type Event = fn(&mut Stepper);
     let table: [(&str, Event); 2] = [
-        ("an update", |w| w.update("web", |spec| container(spec).image = "other".into())),
-        ("a failure", |w| w.fail(&w.ready("web")[0].id)),
+        ("an update", |world| world.update("web", |spec| container(spec).image = "other".into())),
+        ("a failure", |world| world.fail(&world.ready("web")[0].id)),
     ];
     for (what, event) in table {
         let mut w = world("cpu=50", |_| {});
@@ -140,7 +140,7 @@ fn nothing_changes_while_tasks_change() {
 fn a_step_has_a_reason_and_a_pause_and_is_no_revision() {
     let mut w = world("cpu=50", |spec| limit_cpu(spec, 500_000_000));
     let before = w.service("web");
-    let busy = |w: &Stepper| metrics(w, &[(33, 50.0 * w.ready("web").len() as f64, 0.0)]);
+    let busy = |world: &Stepper| metrics(world, &[(33, 50.0 * world.ready("web").len() as f64, 0.0)]);
     w.must(vec![Action::put(plan(&w, &busy(&w)).unwrap())]);
     let after = w.service("web");
     let ScalingStep { from, to, reason, .. } = &after.scaling_steps[0];
@@ -179,7 +179,7 @@ fn a_service_without_room_shrinks_but_does_not_grow() {
 fn settings_that_would_not_work_are_refused() {
     type Change = fn(&mut ServiceSpec);
     let mut w = Stepper::new(1);
-    let refusal = |w: &Stepper, spec| validate::service(&w.state, spec, None).unwrap_err().to_string();
+    let refusal = |world: &Stepper, spec| validate::service(&world.state, spec, None).unwrap_err().to_string();
     let table: [(&str, &str, Change, &str); 8] = [
         ("0..4", "cpu=70", |_| {}, "starts at 1"),
         ("4..2", "cpu=70", |_| {}, "such as 2..10"),

@@ -63,39 +63,39 @@ enum Effect {
 fn the_rule_tells_what_an_update_does() {
     use Effect::{KeepsTasks, Nothing, ReplacesTasks};
     let table: [(&str, Change, Effect); 29] = [
-        ("mounts", |s| container(s).mounts.reverse(), Nothing),
-        ("secrets", |s| container(s).secrets.reverse(), Nothing),
-        ("configs", |s| container(s).configs.reverse(), Nothing),
-        ("variables", |s| container(s).env.reverse(), Nothing),
-        ("an overridden variable", |s| container(s).env.insert(0, "B=0".into()), Nothing),
-        ("groups", |s| container(s).groups.reverse(), Nothing),
-        ("hosts", |s| container(s).hosts.reverse(), Nothing),
-        ("ulimits", |s| container(s).ulimits.reverse(), Nothing),
-        ("capabilities", |s| container(s).capability_add = texts(&["sys_time", "NET_ADMIN"]), Nothing),
-        ("networks", |s| task(s).networks.reverse(), Nothing),
-        ("aliases", |s| task(s).networks[0].aliases.reverse(), Nothing),
-        ("ports", |s| ports(s).reverse(), Nothing),
+        ("mounts", |spec| container(spec).mounts.reverse(), Nothing),
+        ("secrets", |spec| container(spec).secrets.reverse(), Nothing),
+        ("configs", |spec| container(spec).configs.reverse(), Nothing),
+        ("variables", |spec| container(spec).env.reverse(), Nothing),
+        ("an overridden variable", |spec| container(spec).env.insert(0, "B=0".into()), Nothing),
+        ("groups", |spec| container(spec).groups.reverse(), Nothing),
+        ("hosts", |spec| container(spec).hosts.reverse(), Nothing),
+        ("ulimits", |spec| container(spec).ulimits.reverse(), Nothing),
+        ("capabilities", |spec| container(spec).capability_add = texts(&["sys_time", "NET_ADMIN"]), Nothing),
+        ("networks", |spec| task(spec).networks.reverse(), Nothing),
+        ("aliases", |spec| task(spec).networks[0].aliases.reverse(), Nothing),
+        ("ports", |spec| ports(spec).reverse(), Nothing),
         (
             "constraints",
-            |s| placement(s).constraints = texts(&["node.labels.zone != a", "node.role == worker"]),
+            |spec| placement(spec).constraints = texts(&["node.labels.zone != a", "node.role == worker"]),
             Nothing,
         ),
-        ("a signal", |s| container(s).stop_signal = "2".into(), Nothing),
-        ("a path", |s| container(s).mounts[0].target.push('/'), Nothing),
-        ("an owner", |s| container(s).secrets[0].file.as_mut().unwrap().uid = "0".into(), Nothing),
-        ("an empty group", |s| container(s).privileges = Some(Privileges::default()), Nothing),
-        ("a default", |s| container(s).stop_grace_period_ns = Some(10 * SECOND), Nothing),
-        ("a port of the mesh", |s| ports(s)[0].published_port = 8081, KeepsTasks),
-        ("a constraint that holds", |s| constrain(s, "node.role==worker"), KeepsTasks),
-        ("credentials", |s| container(s).registry_auth = "e30=".into(), KeepsTasks),
-        ("the policy", |s| s.update = Some(UpdateConfig::default()), KeepsTasks),
-        ("arguments", |s| container(s).args.reverse(), ReplacesTasks),
-        ("name servers", |s| container(s).dns.as_mut().unwrap().nameservers.reverse(), ReplacesTasks),
-        ("an overriding variable", |s| container(s).env.push("B=0".into()), ReplacesTasks),
-        ("an alias", |s| task(s).networks[0].aliases[1] = "c".into(), ReplacesTasks),
-        ("a mount", |s| container(s).mounts[0].read_only = true, ReplacesTasks),
-        ("no port of the mesh", |s| ports(s).retain(|port| port.target_port != 80), ReplacesTasks),
-        ("a port of the node", |s| ports(s)[2].published_port = 9001, ReplacesTasks),
+        ("a signal", |spec| container(spec).stop_signal = "2".into(), Nothing),
+        ("a path", |spec| container(spec).mounts[0].target.push('/'), Nothing),
+        ("an owner", |spec| container(spec).secrets[0].file.as_mut().unwrap().uid = "0".into(), Nothing),
+        ("an empty group", |spec| container(spec).privileges = Some(Privileges::default()), Nothing),
+        ("a default", |spec| container(spec).stop_grace_period_ns = Some(10 * SECOND), Nothing),
+        ("a port of the mesh", |spec| ports(spec)[0].published_port = 8081, KeepsTasks),
+        ("a constraint that holds", |spec| constrain(spec, "node.role==worker"), KeepsTasks),
+        ("credentials", |spec| container(spec).registry_auth = "e30=".into(), KeepsTasks),
+        ("the policy", |spec| spec.update = Some(UpdateConfig::default()), KeepsTasks),
+        ("arguments", |spec| container(spec).args.reverse(), ReplacesTasks),
+        ("name servers", |spec| container(spec).dns.as_mut().unwrap().nameservers.reverse(), ReplacesTasks),
+        ("an overriding variable", |spec| container(spec).env.push("B=0".into()), ReplacesTasks),
+        ("an alias", |spec| task(spec).networks[0].aliases[1] = "c".into(), ReplacesTasks),
+        ("a mount", |spec| container(spec).mounts[0].read_only = true, ReplacesTasks),
+        ("no port of the mesh", |spec| ports(spec).retain(|port| port.target_port != 80), ReplacesTasks),
+        ("a port of the node", |spec| ports(spec)[2].published_port = 9001, ReplacesTasks),
     ];
     for (what, change, effect) in table {
         let (mut w, spec) = example();
@@ -132,7 +132,7 @@ fn a_job_does_not_run_again_for_a_specification_that_means_the_same() {
     let first = w.ready("web")[0].id.clone();
     w.end(&first, TaskState::Complete);
     let changes: [(Change, bool); 2] =
-        [(|s| container(s).mounts.reverse(), false), (|s| constrain(s, "node.role==worker"), true)];
+        [(|spec| container(spec).mounts.reverse(), false), (|spec| constrain(spec, "node.role==worker"), true)];
     for (change, runs) in changes {
         let old = w.service("web");
         let mut new = old.spec().clone();

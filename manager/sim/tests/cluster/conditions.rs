@@ -111,38 +111,40 @@ fn causes_come_first_and_what_suffers_is_below_them() {
         ("nothing", |_| {}, &[], ""),
         (
             "the disk of the database is full",
-            |w| report(w, "node1", [disk(DiskState::Full)]),
+            |world| report(world, "node1", [disk(DiskState::Full)]),
             &["node1 disk-full!", ">db at-risk!", ">data at-risk", ">web at-risk"],
             "db can't write its data: db.1 runs on host-node1",
         ),
         (
             "the ingress network had no address for a node",
-            |w| change_node(w, "node2", |node| node.attachments.clear()),
+            |world| change_node(world, "node2", |node| node.attachments.clear()),
             &["node2 network-error!"],
             "can't serve published ports or host names: network ingress has no free IP address",
         ),
         (
             "two nodes have one host name",
-            |w| change_node(w, "node2", |node| node.description.as_mut().unwrap().hostname = "host-NODE0".into()),
+            |world| {
+                change_node(world, "node2", |node| node.description.as_mut().unwrap().hostname = "host-NODE0".into())
+            },
             &["NODE0 misconfigured"],
             "has the same host name as node node0",
         ),
         (
             "a machine gets a route into the subnet of a network",
-            |w| {
-                let subnet = w.state.ingress().unwrap().subnet.clone();
+            |world| {
+                let subnet = world.state.ingress().unwrap().subnet.clone();
                 let harmless = vec!["10.0.0.0/8".to_owned(), "203.0.113.0/24".to_owned()];
-                change_node(w, "node1", |node| node.description.as_mut().unwrap().networks = harmless);
-                change_node(w, "node2", |node| node.description.as_mut().unwrap().networks = vec![subnet]);
+                change_node(world, "node1", |node| node.description.as_mut().unwrap().networks = harmless);
+                change_node(world, "node2", |node| node.description.as_mut().unwrap().networks = vec![subnet]);
             },
             &["node2 misconfigured"],
             "of network ingress",
         ),
         (
             "two nodes have one address",
-            |w| {
-                change_node(w, "node0", |node| node.status.as_mut().unwrap().address = "192.0.2.1".into());
-                change_node(w, "node2", |node| {
+            |world| {
+                change_node(world, "node0", |node| node.status.as_mut().unwrap().address = "192.0.2.1".into());
+                change_node(world, "node2", |node| {
                     node.description.as_mut().unwrap().data_path_address = "::ffff:192.0.2.1".into()
                 });
             },
@@ -151,100 +153,109 @@ fn causes_come_first_and_what_suffers_is_below_them() {
         ),
         (
             "one node has an IPv6 address",
-            |w| {
-                change_node(w, "node0", |node| node.manager = Some(ManagerInfo::default()));
-                change_node(w, "node2", |node| node.description.as_mut().unwrap().data_path_address = "fd00::2".into());
+            |world| {
+                change_node(world, "node0", |node| node.manager = Some(ManagerInfo::default()));
+                change_node(world, "node2", |node| {
+                    node.description.as_mut().unwrap().data_path_address = "fd00::2".into()
+                });
             },
             &["node2 misconfigured!"],
             "can't mix IPv4 and IPv6",
         ),
-        ("a disk is nearly full", |w| report(w, "node1", [disk(DiskState::Low)]), &["node1 disk-low"], "of 21 GB"),
+        (
+            "a disk is nearly full",
+            |world| report(world, "node1", [disk(DiskState::Low)]),
+            &["node1 disk-low"],
+            "of 21 GB",
+        ),
         (
             "a volume and a task fill a disk",
-            |w| {
+            |world| {
                 let volume = DiskConsumer { name: "data".into(), used: 15 << 30, ..DiskConsumer::default() };
-                let (kind, task_id) = (DiskConsumerKind::WritableLayer.into(), live(w, "db").id);
+                let (kind, task_id) = (DiskConsumerKind::WritableLayer.into(), live(world, "db").id);
                 let layer = DiskConsumer { kind, task_id, used: 90 << 20, growth: 40 << 20, ..DiskConsumer::default() };
                 let (state, consumers) = (DiskState::Low.into(), vec![volume, layer]);
-                report(w, "node1", [Fault::Disk(DiskFault { state, consumers, ..DiskFault::default() })]);
+                report(world, "node1", [Fault::Disk(DiskFault { state, consumers, ..DiskFault::default() })]);
             },
             &["node1 disk-low", ">data disk-usage", ">db disk-usage"],
             "the writable layer of task db.1 uses 94 MB on host-node1 and is growing (+41 MB since the disk ran low)",
         ),
         (
             "a volume can move away from a full disk",
-            |w| report(w, "node1", [disk_used_by(DiskConsumerKind::Volume, "data")]),
+            |world| report(world, "node1", [disk_used_by(DiskConsumerKind::Volume, "data")]),
             &["node1 disk-low", ">data disk-usage"],
             "when you then remove the retained copy: skep volume rm host-node1/data",
         ),
         (
             "a volume has moved away since it was measured",
-            |w| {
-                report(w, "node2", [disk_used_by(DiskConsumerKind::Volume, "data")]);
-                let mut facts = NodeFacts::clone(&w.state.node_facts(NodeFactsId::new("node2")).unwrap());
+            |world| {
+                report(world, "node2", [disk_used_by(DiskConsumerKind::Volume, "data")]);
+                let mut facts = NodeFacts::clone(&world.state.node_facts(NodeFactsId::new("node2")).unwrap());
                 facts.volumes.get_or_insert_default().retained.insert("data".into(), 1);
-                w.must(vec![Action::put(facts)]);
+                world.must(vec![Action::put(facts)]);
             },
             &["node2 disk-low", ">data disk-usage"],
             "to free the space now: skep volume rm host-node2/data",
         ),
         (
             "the command for a retained copy would remove the volume",
-            |w| report(w, "node1", [disk_used_by(DiskConsumerKind::RetainedCopy, "data")]),
+            |world| report(world, "node1", [disk_used_by(DiskConsumerKind::RetainedCopy, "data")]),
             &["node1 disk-low", ">data disk-usage"],
             "the node removes it after a day\n",
         ),
         (
             "the btrfs image is nearly empty",
-            |w| report(w, "node1", [disk_used_by(DiskConsumerKind::PoolHeadroom, "")]),
+            |world| report(world, "node1", [disk_used_by(DiskConsumerKind::PoolHeadroom, "")]),
             &["node1 disk-low", ">node1 disk-usage"],
-            "the empty part of the btrfs image for standby copies uses 94 MB on host-node1",
+            "unused space in the btrfs image for standby copies takes 94 MB on host-node1",
         ),
         (
             "no inodes are free",
-            |w| {
+            |world| {
                 let state = DiskState::Full.into();
                 let fault = DiskFault { state, inodes: true, total: 65_536, ..DiskFault::default() };
-                report(w, "node2", [Fault::Disk(fault)]);
+                report(world, "node2", [Fault::Disk(fault)]);
             },
             &["node2 disk-full!", ">web at-risk"],
             "is out of inodes (too many files): 0 of 65536 are free",
         ),
         (
             "a disk hangs",
-            |w| report(w, "node2", [disk(DiskState::Stalled)]),
+            |world| report(world, "node2", [disk(DiskState::Stalled)]),
             &["node2 disk-hangs!", ">web at-risk"],
             "has an unresponsive disk; it gets no new tasks",
         ),
         (
             "memory is short",
-            |w| report(w, "node2", [Fault::Memory(MemoryFault { available_bytes: 20 << 20, total_bytes: 2 << 30 })]),
+            |world| {
+                report(world, "node2", [Fault::Memory(MemoryFault { available_bytes: 20 << 20, total_bytes: 2 << 30 })])
+            },
             &["node2 memory-low", ">web at-risk"],
             "20 MB of 2147 MB available",
         ),
         (
             "a clock is wrong",
-            |w| report(w, "node2", [Fault::Clock(ClockFault { ahead_ns: -90 * SECOND })]),
+            |world| report(world, "node2", [Fault::Clock(ClockFault { ahead_ns: -90 * SECOND })]),
             &["node2 clock-differs"],
             "1m 30s behind",
         ),
         (
             "a certificate expires within a day",
-            |w| report(w, "node2", [Fault::Certificate(CertificateFault { expires_ns: 3600 * SECOND })]),
+            |world| report(world, "node2", [Fault::Certificate(CertificateFault { expires_ns: 3600 * SECOND })]),
             &["node2 certificate-expires!"],
             "expires at 1970-01-01T01:00:00Z",
         ),
         (
             "the network driver fails",
-            |w| report(w, "node2", [Fault::Network(NetworkFault { error: "address in use".into() })]),
+            |world| report(world, "node2", [Fault::Network(NetworkFault { error: "address in use".into() })]),
             &["node2 network-error!", ">web at-risk"],
             "can't configure its networks: address in use",
         ),
         (
             "a backup has failed",
-            |w| {
+            |world| {
                 report(
-                    w,
+                    world,
                     "node1",
                     [Fault::Backup(BackupFault { volume: "data".into(), at_ns: 1, error: "denied".into() })],
                 )
@@ -254,190 +265,196 @@ fn causes_come_first_and_what_suffers_is_below_them() {
         ),
         (
             "the overlay of one node is dead",
-            |w| {
-                report(w, "node0", [overlay(&["node2"], false)]);
-                report(w, "node2", [overlay(&["node0", "node1"], true)]);
+            |world| {
+                report(world, "node0", [overlay(&["node2"], false)]);
+                report(world, "node2", [overlay(&["node0", "node1"], true)]);
             },
             &["node2 overlay-down!", ">web at-risk"],
             "to host-node0, host-node1\nopen 4789/udp",
         ),
         (
             "the node of the database is down, and its last facts are old",
-            |w| {
-                report(w, "node1", [disk(DiskState::Low)]);
-                report(w, "node0", [overlay(&["node1"], false)]);
-                w.set_connected("node1", false);
-                w.rest(30);
+            |world| {
+                report(world, "node1", [disk(DiskState::Low)]);
+                report(world, "node0", [overlay(&["node1"], false)]);
+                world.set_connected("node1", false);
+                world.rest(30);
             },
             &["node1 down!", ">db failed!", ">data unavailable"],
             "db is down (0/1 running): node host-node1 is down",
         ),
         (
             "the daemon of a node has stopped",
-            |w| {
-                w.cut_off("node2", PortAnswer::Refused);
-                w.rest(10);
+            |world| {
+                world.cut_off("node2", PortAnswer::Refused);
+                world.rest(10);
             },
             &["node2 disconnected", ">web at-risk"],
             "web has an unknown status",
         ),
         (
             "the node of the database is drained",
-            |w| {
-                w.node("node1", |spec| spec.set_availability(Availability::Drain));
-                w.rest(30);
+            |world| {
+                world.node("node1", |spec| spec.set_availability(Availability::Drain));
+                world.rest(30);
             },
             &["node1 drained.", ">db unplaced!"],
             "skep node update --availability active host-node1",
         ),
         (
             "the node of the database has lost its volume",
-            |w| {
-                let facts = w.state.node_facts(NodeFactsId::new("node1")).unwrap().as_ref().clone();
-                w.must(vec![Action::put(NodeFacts { volumes: Some(NodeVolumes::default()), ..facts })]);
-                w.fail(&live(w, "db").id);
-                w.rest(15);
+            |world| {
+                let facts = world.state.node_facts(NodeFactsId::new("node1")).unwrap().as_ref().clone();
+                world.must(vec![Action::put(NodeFacts { volumes: Some(NodeVolumes::default()), ..facts })]);
+                world.fail(&live(world, "db").id);
+                world.rest(15);
             },
             &["data missing!", ">db unplaced!"],
             "volume data is missing",
         ),
         (
             "the volume is lost while the database runs",
-            |w| {
-                let facts = w.state.node_facts(NodeFactsId::new("node1")).unwrap().as_ref().clone();
-                w.must(vec![Action::put(NodeFacts { volumes: Some(NodeVolumes::default()), ..facts })]);
-                w.rest(15);
+            |world| {
+                let facts = world.state.node_facts(NodeFactsId::new("node1")).unwrap().as_ref().clone();
+                world.must(vec![Action::put(NodeFacts { volumes: Some(NodeVolumes::default()), ..facts })]);
+                world.rest(15);
             },
             &["data missing!", ">db at-risk!"],
             "db lost its data",
         ),
         (
             "two nodes have the volume of a new service",
-            |w| {
+            |world| {
                 for node in ["node0", "node2"] {
-                    let facts = w.state.node_facts(NodeFactsId::new(node)).unwrap().as_ref().clone();
+                    let facts = world.state.node_facts(NodeFactsId::new(node)).unwrap().as_ref().clone();
                     let present = [("old".to_owned(), VolumeFacts::default())].into();
-                    w.must(vec![Action::put(NodeFacts {
+                    world.must(vec![Action::put(NodeFacts {
                         volumes: Some(NodeVolumes { present, ..Default::default() }),
                         ..facts
                     })]);
                 }
                 let mut cache = spec("cache", 1);
                 container(&mut cache).mounts.push(volume("old"));
-                w.start("cache", cache);
+                world.start("cache", cache);
             },
             &["old ambiguous!", ">cache unplaced!"],
             "--adopt old",
         ),
         (
             "replicas have other data than the service with which they share a volume",
-            |w| {
+            |world| {
                 let mounting = |name: &str, replicas| {
                     let mut spec = spec(name, replicas);
                     container(&mut spec).mounts.push(volume("html"));
                     spec
                 };
-                w.start("app", mounting("app", 3));
-                w.start("cron", mounting("cron", 1));
+                world.start("app", mounting("app", 3));
+                world.start("cron", mounting("cron", 1));
             },
             &["html ambiguous"],
             "skep volume rm",
         ),
         (
             "a node has not reported",
-            |w| w.must(vec![Action::remove(NodeFactsId::new("node2"), 0)]),
+            |world| world.must(vec![Action::remove(NodeFactsId::new("node2"), 0)]),
             &["node2 not-reported"],
             "",
         ),
         (
             "a node is older",
-            |w| w.set_engine_version("node0", "1"),
+            |world| world.set_engine_version("node0", "1"),
             &[" mixed-versions"],
             "1 on host-node0; 2 on host-node1, host-node2",
         ),
         (
             "no node is suitable",
-            |w| {
+            |world| {
                 let mut lonely = spec("lonely", 1);
                 constrain(&mut lonely, "node.labels.zone==moon");
-                w.start("lonely", lonely);
+                world.start("lonely", lonely);
             },
             &["lonely unplaced!"],
             "scheduling constraints not satisfied on 3 nodes); no node satisfies node.labels.zone==moon",
         ),
         (
             "the only suitable node is paused",
-            |w| {
-                change_node(w, "node2", |node| node.spec.as_mut().unwrap().availability = Availability::Pause.into());
+            |world| {
+                change_node(world, "node2", |node| {
+                    node.spec.as_mut().unwrap().availability = Availability::Pause.into()
+                });
                 let mut pinned = spec("pinned", 1);
                 constrain(&mut pinned, "node.id==node2");
-                w.start("pinned", pinned);
+                world.start("pinned", pinned);
             },
             &["node2 paused.", ">pinned unplaced!"],
             "can't schedule pinned.1",
         ),
         (
             "a health check fails",
-            |w| {
-                let task = live(w, "web");
+            |world| {
+                let task = live(world, "web");
                 let status =
                     TaskStatus { unready: true, unhealthy: true, error: "refused".into(), ..task.status().clone() };
-                w.must(vec![Action::new(TaskChange { id: task.id, status: Some(status), ..TaskChange::default() })]);
+                world.must(vec![Action::new(TaskChange {
+                    id: task.id,
+                    status: Some(status),
+                    ..TaskChange::default()
+                })]);
             },
             &["web unhealthy"],
             "failed its health check: refused",
         ),
         (
             "a task waits for its restart",
-            |w| {
-                w.fail(&live(w, "web").id);
-                w.rest(1);
+            |world| {
+                world.fail(&live(world, "web").id);
+                world.rest(1);
             },
             &["web degraded"],
             ", restarting\nskep service failures web",
         ),
         (
             "an update is in progress",
-            |w| {
-                w.update("web", |spec| container(spec).image = "image:2".into());
-                w.turn(100, 1);
+            |world| {
+                world.update("web", |spec| container(spec).image = "image:2".into());
+                world.turn(100, 1);
             },
             &["web updating."],
             "",
         ),
         (
             "an update is paused",
-            |w| {
-                w.image_faults.insert("image:2".into(), ImageFault::Failing);
-                w.update("web", |spec| container(spec).image = "image:2".into());
-                w.rest(60);
+            |world| {
+                world.image_faults.insert("image:2".into(), ImageFault::Failing);
+                world.update("web", |spec| container(spec).image = "image:2".into());
+                world.rest(60);
             },
             &["web crash-loop", ">web update-paused"],
             "skep service rollback web",
         ),
-        ("a job has completed", |w| job(w, TaskState::Complete), &[], ""),
-        ("a job has failed", |w| job(w, TaskState::Failed), &["job job-failed"], "not restarting"),
+        ("a job has completed", |world| job(world, TaskState::Complete), &[], ""),
+        ("a job has failed", |world| job(world, TaskState::Failed), &["job job-failed"], "not restarting"),
         (
             "a service has ended as its policy allows",
-            |w| {
+            |world| {
                 let mut once = spec("once", 1);
                 never_restart(&mut once);
-                w.start("once", once);
-                w.end(&live(w, "once").id, TaskState::Complete);
-                w.rest(2);
+                world.start("once", once);
+                world.end(&live(world, "once").id, TaskState::Complete);
+                world.rest(2);
             },
             &[],
             "",
         ),
         (
             "a service that should run always has used up its restarts",
-            |w| {
+            |world| {
                 let mut quits = spec("quits", 1);
                 task(&mut quits).restart = Some(RestartPolicy { max_attempts: 1, ..RestartPolicy::default() });
-                w.start("quits", quits);
+                world.start("quits", quits);
                 for _ in 0..2 {
-                    w.end(&live(w, "quits").id, TaskState::Complete);
-                    w.rest(20);
+                    world.end(&live(world, "quits").id, TaskState::Complete);
+                    world.rest(20);
                 }
             },
             &["quits failed!"],
@@ -445,50 +462,54 @@ fn causes_come_first_and_what_suffers_is_below_them() {
         ),
         (
             "a service with a published port has ended as its policy allows",
-            |w| {
+            |world| {
                 let mut server = spec("server", 1);
                 server.endpoint = crate::fixtures::published(8081, PublishMode::Ingress);
                 never_restart(&mut server);
-                w.start("server", server);
-                w.end(&live(w, "server").id, TaskState::Complete);
-                w.rest(2);
+                world.start("server", server);
+                world.end(&live(world, "server").id, TaskState::Complete);
+                world.rest(2);
             },
             &["server failed!"],
             "exited with code 0",
         ),
         (
             "a reboot has ended a task that is never restarted",
-            |w| {
+            |world| {
                 let mut once = spec("once", 1);
                 never_restart(&mut once);
-                w.start("once", once);
-                let task = live(w, "once");
+                world.start("once", once);
+                let task = live(world, "once");
                 let status = TaskStatus { state: TaskState::Failed.into(), lost: true, ..task.status().clone() };
-                w.must(vec![Action::new(TaskChange { id: task.id, status: Some(status), ..TaskChange::default() })]);
-                w.turn(500, 0);
+                world.must(vec![Action::new(TaskChange {
+                    id: task.id,
+                    status: Some(status),
+                    ..TaskChange::default()
+                })]);
+                world.turn(500, 0);
             },
             &["once failed!"],
             "not restarting",
         ),
         (
             "no node is suitable for a global service",
-            |w| {
+            |world| {
                 let mut agent = spec("agent", 1);
                 agent.mode = Some(service_spec::Mode::Global(Global {}));
                 constrain(&mut agent, "node.labels.zone==moon");
-                w.start("agent", agent);
+                world.start("agent", agent);
             },
             &["agent unplaced"],
             "no active node satisfies its constraints",
         ),
         (
             "a node delays the rotation of the CA",
-            |w| {
+            |world| {
                 let root_ca = Some(RootCa { public_key: "new".into(), ..RootCa::default() });
                 let rotation = RootRotation { root_ca, ..RootRotation::default() };
-                w.change_cluster(|cluster| (cluster.root_rotation, cluster.ca_version) = (Some(rotation), 1));
-                assert_eq!(status(w), [" ca-rotation."]);
-                w.rest(250);
+                world.change_cluster(|cluster| (cluster.root_rotation, cluster.ca_version) = (Some(rotation), 1));
+                assert_eq!(status(world), [" ca-rotation."]);
+                world.rest(250);
             },
             &[" ca-rotation"],
             "no new certificate on host-node0",
@@ -724,10 +745,10 @@ fn a_run_that_hangs_is_a_warning_and_fails_at_its_time_limit() {
     };
     label(&mut job, "skep.schedule", "* * * * *");
     w.create("job", job).unwrap();
-    let rest_until = |w: &mut Stepper, number: u64| {
+    let rest_until = |world: &mut Stepper, number: u64| {
         for _ in 0..130 {
-            w.rest(1);
-            if w.ready("job").iter().any(|task| task.run == number) {
+            world.rest(1);
+            if world.ready("job").iter().any(|task| task.run == number) {
                 return;
             }
         }

@@ -72,12 +72,12 @@ fn voters_change_one_by_one_and_only_with_a_majority() {
         skep_domain::routing::with_sole_voter(&w.state, skep_proto::id::NodeId::new("node0"), |id| id == answering)
     };
     assert!(restored("node1").is_none() && restored("other").is_some());
-    (3..6).for_each(|n| w.add_node(&format!("node{n}")));
+    (3..6).for_each(|number| w.add_node(&format!("node{number}")));
     assert_eq!(later(&mut w), first);
 
     w.set_connected("node1", true);
-    assert_eq!(later(&mut w), [0, 1, 3, 4, 5].map(|n| format!("node{n}")).into());
+    assert_eq!(later(&mut w), [0, 1, 3, 4, 5].map(|number| format!("node{number}")).into());
 
-    (1..6).for_each(|n| w.remove_node(&format!("node{n}")));
+    (1..6).for_each(|number| w.remove_node(&format!("node{number}")));
     assert_eq!(later(&mut w), ["node0".to_owned()].into());
 }

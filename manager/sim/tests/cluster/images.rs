@@ -39,13 +39,13 @@ fn status(w: &Stepper) -> UpdateStatus {
 fn nodes_with_new_tasks(w: &Stepper) -> Vec<String> {
     let version = w.service("web").spec_version;
     let mut nodes: Vec<String> =
-        w.ready("web").into_iter().filter(|t| t.spec_version == version).map(|t| t.node_id).collect();
+        w.ready("web").into_iter().filter(|task| task.spec_version == version).map(|task| task.node_id).collect();
     nodes.sort();
     nodes
 }
 
 fn use_image(w: &mut Stepper, image: &str) {
-    w.update("web", |s| container(s).image = image.into());
+    w.update("web", |spec| container(spec).image = image.into());
 }
 
 fn global() -> ServiceSpec {
@@ -124,9 +124,9 @@ fn another_node_is_chosen_if_the_first_one_is_lost() {
     w.start("web", wanted);
     w.add_node("node2");
     w.image_faults.insert("image:2".into(), ImageFault::Endless);
-    w.update("web", |s| {
-        container(s).image = "image:2".into();
-        constrain(s, "node.id != node0");
+    w.update("web", |spec| {
+        container(spec).image = "image:2".into();
+        constrain(spec, "node.id != node0");
     });
     w.rest(4);
     assert_eq!(w.ready("web")[0].node_id, "node0", "the task stays although its node violates the new constraint");
@@ -169,7 +169,7 @@ fn the_wait_for_an_image_has_a_deadline() {
 fn an_update_does_not_wait_for_a_node_that_runs_the_image() {
     let mut w = with_managers(1, 0);
     w.start("web", web(1));
-    w.update("web", |s| task(s).force_update += 1);
+    w.update("web", |spec| task(spec).force_update += 1);
     assert_eq!(w.plan().reasons.len(), 1, "the task is stopped in the first round");
 }
 
@@ -224,7 +224,7 @@ fn a_name_means_the_image_that_got_it_last() {
         assert_eq!(name(&mut w, "docker.io/library/api", n, "node0", naming), is_changed, "{n} {naming:?}");
         assert_eq!(
             newest(&w, "api:latest"),
-            expected.map(|(n, in_registry)| (digest(n), in_registry)),
+            expected.map(|(number, in_registry)| (digest(number), in_registry)),
             "{n} {naming:?}"
         );
     }
@@ -265,7 +265,7 @@ fn names_and_their_earlier_images_are_limited_and_used_ones_stay() {
     }
     let image = Some(NamedImage { digest: digest(200), ..NamedImage::default() });
     for part in 0..3 {
-        let change = |n| ImageNameChange { name: format!("ci:{part}-{n}"), image: image.clone(), naming: 0 };
+        let change = |number| ImageNameChange { name: format!("ci:{part}-{number}"), image: image.clone(), naming: 0 };
         let actions = names::change(&w.state, &(0..names::MAX_NAMES / 2).map(change).collect::<Vec<_>>());
         w.must(actions);
     }
@@ -279,7 +279,7 @@ fn images_of_previous_specifications_and_of_kept_revisions_are_used() {
     let mut w = with_managers(1, 1);
     w.start("web", pinned(1));
     for n in [2, 3] {
-        w.update("web", |s| *s = pinned(n));
+        w.update("web", |spec| *spec = pinned(n));
     }
     w.start("plain", spec("plain", 0));
     let mut revision = StackRevision { id: "shop/1".into(), services: vec![Default::default()], ..Default::default() };
@@ -290,12 +290,12 @@ fn images_of_previous_specifications_and_of_kept_revisions_are_used() {
 
 #[test]
 fn two_nodes_keep_an_image_that_no_registry_has() {
-    let keepers = |w: &Stepper| -> Vec<String> {
+    let keepers = |world: &Stepper| -> Vec<String> {
         let keeps = |id: &&String| {
-            let own = assignment::for_node(&w.state, NodeId::new(id));
+            let own = assignment::for_node(&world.state, NodeId::new(id));
             own.values().any(|item| matches!(&item.kind, Some(Assigned::Node(node)) if !node.image_copies.is_empty()))
         };
-        w.machines().iter().filter(keeps).cloned().collect()
+        world.machines().iter().filter(keeps).cloned().collect()
     };
     for (managers, origin, expected, after_loss) in
         [(3, "node2", ["node0", "node2"], ["node0", "node1"]), (1, "node0", ["node0", "node1"], ["node1", "node2"])]

@@ -14,7 +14,7 @@ fn progress(w: &Stepper) -> ServiceProgress {
 
 fn completed(w: &Stepper) -> usize {
     let run = w.service("job").spec_version;
-    w.tasks("job").iter().filter(|t| t.observed() == TaskState::Complete && t.spec_version == run).count()
+    w.tasks("job").iter().filter(|task| task.observed() == TaskState::Complete && task.spec_version == run).count()
 }
 
 /// Ends running tasks until the job creates no more; each slot fails once. Returns the maximum number of concurrent
@@ -50,19 +50,21 @@ fn a_job_runs_until_so_many_tasks_have_succeeded_and_again_when_it_is_forced() {
             assert!(progress.converged, "{progress:?}");
             w.change_leader();
             assert!(w.plan().actions.is_empty());
-            w.update("job", |s| task(s).force_update += 1);
+            w.update("job", |spec| task(spec).force_update += 1);
         }
         // Scaling up continues the run: completed tasks count.
         run(&mut w);
         let total_completions = total_completions + 2;
-        w.update("job", |s| s.mode = Some(Mode::ReplicatedJob(ReplicatedJob { max_concurrent, total_completions })));
+        w.update("job", |spec| {
+            spec.mode = Some(Mode::ReplicatedJob(ReplicatedJob { max_concurrent, total_completions }))
+        });
         w.rest(12);
         assert_eq!(w.ready("job").len() as u64, max_concurrent.min(2));
         run(&mut w);
         assert_eq!(completed(&w) as u64, total_completions);
         // After scaling down, no task runs and the job is complete.
-        w.update("job", |s| {
-            s.mode = Some(Mode::ReplicatedJob(ReplicatedJob { max_concurrent, total_completions: 1 }));
+        w.update("job", |spec| {
+            spec.mode = Some(Mode::ReplicatedJob(ReplicatedJob { max_concurrent, total_completions: 1 }));
         });
         assert_eq!(run(&mut w), 0);
         assert!(progress(&w).converged);
@@ -75,14 +77,14 @@ fn a_new_run_ends_the_tasks_of_the_last_one() {
     let wanted = ReplicatedJob { max_concurrent: 2, total_completions: 2 };
     w.create("job", job(Mode::ReplicatedJob(wanted))).unwrap();
     w.rest(4);
-    let first: Vec<String> = w.ready("job").into_iter().map(|t| t.id).collect();
+    let first: Vec<String> = w.ready("job").into_iter().map(|task| task.id).collect();
     assert_eq!(first.len(), 2);
-    w.update("job", |s| container(s).image = "image:2".into());
+    w.update("job", |spec| container(spec).image = "image:2".into());
     w.rest(12);
     let second = w.ready("job");
     assert_eq!(second.len(), 2);
     assert!(second.iter().all(|task| !first.contains(&task.id)));
-    assert!(w.tasks("job").iter().filter(|t| first.contains(&t.id)).all(|t| t.observed().is_terminal()));
+    assert!(w.tasks("job").iter().filter(|task| first.contains(&task.id)).all(|task| task.observed().is_terminal()));
 }
 
 #[test]
@@ -164,13 +166,13 @@ fn a_run_is_not_lost_if_the_service_is_changed_at_the_same_time() {
     w.now = w.service("job").runs.as_ref().unwrap().next_ns;
     let plan = w.plan();
     assert!(!plan.actions.is_empty());
-    w.update("job", |s| container(s).image = "image:2".into());
+    w.update("job", |spec| container(spec).image = "image:2".into());
     let reply = w.apply(plan.actions, true);
     assert_eq!(reply.left_out.len(), 1, "the leader's version of the service is old");
     w.rest(2);
     assert_eq!(w.ready("job").iter().map(|task| task.run).collect::<Vec<_>>(), [1]);
     // The update itself starts no run, and does not stop this one.
-    w.update("job", |s| container(s).image = "image:3".into());
+    w.update("job", |spec| container(spec).image = "image:3".into());
     w.rest(12);
     assert_eq!(w.tasks("job").len(), 1);
 }
@@ -180,9 +182,9 @@ fn a_run_that_fails_ends_and_one_on_request_starts_at_once() {
     let mut w = Stepper::new(1);
     w.create("job", scheduled(&[("skep.schedule", "0 0 1 1 *")])).unwrap();
     w.rest(2);
-    w.update("job", |s| task(s).force_update += 1);
+    w.update("job", |spec| task(spec).force_update += 1);
     let mut failures = 0;
-    while w.service("job").runs.as_ref().is_none_or(|r| r.runs.is_empty() || r.running().count() == 1) {
+    while w.service("job").runs.as_ref().is_none_or(|runs| runs.runs.is_empty() || runs.running().count() == 1) {
         w.turn(500, 5);
         for task in w.ready("job") {
             assert!(!progress(&w).converged);
@@ -193,10 +195,10 @@ fn a_run_that_fails_ends_and_one_on_request_starts_at_once() {
     assert_eq!(failures, 6);
     assert!(progress(&w).stopped.starts_with("run 1 failed"));
     // Without its schedule, it is a job like any other.
-    w.update("job", |s| s.annotations.as_mut().unwrap().labels.clear());
+    w.update("job", |spec| spec.annotations.as_mut().unwrap().labels.clear());
     w.rest(4);
     assert_eq!(w.service("job").runs, None);
-    w.update("job", |s| s.annotations = scheduled(&[("skep.schedule", "* * * * *")]).annotations);
+    w.update("job", |spec| spec.annotations = scheduled(&[("skep.schedule", "* * * * *")]).annotations);
     let present = next_run(&mut w);
     w.end(&present.id, TaskState::Complete);
     assert!(next_run(&mut w).run > 1, "numbers are not used again");
@@ -228,7 +230,7 @@ fn an_early_exit_with_0_fails_an_update_only_in_the_place_of_a_running_task() {
             w.end(&first, TaskState::Complete);
         }
         w.rest(20);
-        w.update("once", |s| container(s).image = "image:2".into());
+        w.update("once", |spec| container(spec).image = "image:2".into());
         for _ in 0..40 {
             w.rest(1);
             for new in w.ready("once").into_iter().filter(|task| task.id != first) {

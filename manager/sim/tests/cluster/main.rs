@@ -74,7 +74,7 @@ fn a_new_service_is_running_after_one_round_and_one_report() {
         assert_eq!(task.networks.len(), 2);
         assert_eq!(task.name, format!("web.{}.{}", task.slot, task.id));
     }
-    let nodes: BTreeSet<_> = tasks.iter().map(|t| (t.node_id.clone(), 2)).collect();
+    let nodes: BTreeSet<_> = tasks.iter().map(|task| (task.node_id.clone(), 2)).collect();
     assert_eq!(nodes.len(), 3, "spread evenly");
     let service = w.service("web");
     let endpoint = service.endpoint();
@@ -91,9 +91,9 @@ fn a_new_service_is_running_after_one_round_and_one_report() {
 fn scaling_down_takes_the_task_out_of_the_balancers_before_it_is_stopped() {
     let mut w = world(3);
     w.start("web", web(3));
-    w.update("web", |s| scale(s, 2));
+    w.update("web", |spec| scale(spec, 2));
     w.settle();
-    let draining: Vec<_> = w.tasks("web").into_iter().filter(|t| t.deregistered_version != 0).collect();
+    let draining: Vec<_> = w.tasks("web").into_iter().filter(|task| task.deregistered_version != 0).collect();
     assert_eq!(draining.len(), 1);
     assert_eq!(draining[0].desired_state(), TaskState::Running, "not stopped before all balancers said so");
     assert_eq!(w.ready("web").len(), 2);
@@ -113,10 +113,10 @@ fn scaling_down_takes_the_task_out_of_the_balancers_before_it_is_stopped() {
 fn a_plan_says_why_it_creates_and_stops_tasks() {
     type Event = fn(&mut Stepper);
     let table: [(Event, &[&str]); 4] = [
-        (|w| w.update("web", |s| *s = web(2)), &["the replica has no active task"]),
-        (|w| w.update("web", |s| *s = web(0)), &["the service was scaled down"]),
-        (|w| w.fail("t000001"), &["the previous task exited"]),
-        (|w| w.remove("web"), &["the service was removed"]),
+        (|world| world.update("web", |spec| *spec = web(2)), &["the replica has no active task"]),
+        (|world| world.update("web", |spec| *spec = web(0)), &["the service was scaled down"]),
+        (|world| world.fail("t000001"), &["the previous task exited"]),
+        (|world| world.remove("web"), &["the service was removed"]),
     ];
     for (event, expected) in table {
         let mut w = world(1);
@@ -130,9 +130,9 @@ fn a_plan_says_why_it_creates_and_stops_tasks() {
 fn a_balancer_that_never_answers_delays_a_stop_by_five_seconds_only() {
     let mut w = world(2);
     w.start("web", web(2));
-    w.update("web", |s| scale(s, 1));
+    w.update("web", |spec| scale(spec, 1));
     let plan = w.settle();
-    let draining = w.tasks("web").into_iter().find(|t| t.deregistered_version != 0).unwrap();
+    let draining = w.tasks("web").into_iter().find(|task| task.deregistered_version != 0).unwrap();
     assert_eq!(
         plan.next_wake.map(UnixTime::as_ns),
         Some(w.now + 3 * SECOND + 1).min(Some(draining.deregistered_ns + 5 * SECOND))

@@ -96,7 +96,9 @@ pub(super) fn join(w: &mut Stepper, number: usize) {
 }
 
 fn take(w: &mut Stepper, step: Step) {
-    let job = |w: &Stepper, number| w.state.find_service(&format!("s{number}")).ok().filter(|service| service.is_job());
+    let job = |world: &Stepper, number| {
+        world.state.find_service(&format!("s{number}")).ok().filter(|service| service.is_job())
+    };
     match step {
         Step::Common(Op::Update { service, .. }) if job(w, service).is_some() => {
             w.update(&format!("s{service}"), |spec| task(spec).force_update += 1);

@@ -333,7 +333,7 @@ fn on_a_full_network_a_volume_moves_only_to_a_node_with_an_address() {
         constrain(&mut other, &format!("node.id=={node}"));
         w.start(name, other);
     }
-    w.update("a", |a| scale(a, 20));
+    w.update("a", |spec| scale(spec, 20));
     let refused = start(&mut w, "node2", MoveMode::Copy).unwrap_err().to_string();
     assert!(refused.contains("no free network address"), "{refused}");
     start(&mut w, "node1", MoveMode::Copy).unwrap();
@@ -344,11 +344,11 @@ fn on_a_full_network_a_volume_moves_only_to_a_node_with_an_address() {
 fn the_copy_from_before_a_move_is_needed_while_it_may_be_the_last_one() {
     type Change = fn(&mut Stepper);
     let table: [(&str, Change); 2] = [
-        ("away", |w| w.set_connected("node1", false)),
-        ("missing", |w| change_facts(w, "node1", |facts| facts.volumes = Some(NodeVolumes::default()))),
+        ("away", |world| world.set_connected("node1", false)),
+        ("missing", |world| change_facts(world, "node1", |facts| facts.volumes = Some(NodeVolumes::default()))),
     ];
-    let needed = |w: &Stepper| {
-        let set = skep_plan::assignment::for_node(&w.state, NodeId::new("node0"));
+    let needed = |world: &Stepper| {
+        let set = skep_plan::assignment::for_node(&world.state, NodeId::new("node0"));
         let Some(assignment::Kind::Node(own)) = &set[&(AssignmentKind::Node, "node0".to_owned())].kind else {
             panic!()
         };
@@ -373,17 +373,25 @@ fn the_copy_from_before_a_move_is_needed_while_it_may_be_the_last_one() {
 fn what_would_fail_is_refused_before_anything_changes() {
     type Change = fn(&mut Stepper);
     let table: [(Change, &str, &str); 8] = [
-        (|w| add_copy(w, "node1", "log"), "node1", "skep volume rm host-node1/log"),
+        (|world| add_copy(world, "node1", "log"), "node1", "skep volume rm host-node1/log"),
         (|_| {}, "node0", "is on node host-node0 already"),
-        (|w| w.update("backup", |s| constrain(s, "node.id!=node1")), "node1", "service backup can't run on node"),
-        (|w| w.node("node1", |n| n.set_availability(Availability::Drain)), "node1", "not available for new tasks"),
-        (|w| w.update("backup", |s| scale(s, 2)), "node1", "one volume data on each node"),
-        (|w| w.set_connected("node0", false), "node1", "node host-node0 of volume data is down"),
-        (|w| w.set_connected("node1", false), "node1", "node host-node1 is down"),
         (
-            |w| {
+            |world| world.update("backup", |spec| constrain(spec, "node.id!=node1")),
+            "node1",
+            "service backup can't run on node",
+        ),
+        (
+            |world| world.node("node1", |spec| spec.set_availability(Availability::Drain)),
+            "node1",
+            "not available for new tasks",
+        ),
+        (|world| world.update("backup", |spec| scale(spec, 2)), "node1", "one volume data on each node"),
+        (|world| world.set_connected("node0", false), "node1", "node host-node0 of volume data is down"),
+        (|world| world.set_connected("node1", false), "node1", "node host-node1 is down"),
+        (
+            |world| {
                 let bind = Mount { r#type: MountType::Bind.into(), source: "/srv".into(), ..volume("") };
-                w.update("db", |s| container(s).mounts.push(Mount { target: "/srv".into(), ..bind }));
+                world.update("db", |spec| container(spec).mounts.push(Mount { target: "/srv".into(), ..bind }));
             },
             "node1",
             "service db also uses /srv of node host-node0",
@@ -402,7 +410,7 @@ fn what_would_fail_is_refused_before_anything_changes() {
 fn a_volume_that_a_service_adds_during_a_move_is_not_left_behind() {
     let mut w = world();
     start(&mut w, "node1", MoveMode::Copy).unwrap();
-    w.update("backup", |s| *s = mounting("backup", &["data", "dumps"]));
+    w.update("backup", |spec| *spec = mounting("backup", &["data", "dumps"]));
     w.rest(6);
     assert_on(&mut w, "node0", "grown");
     assert!(moves::find(&w.state, "data").unwrap().error.contains("volume dumps"));
@@ -412,19 +420,19 @@ fn a_volume_that_a_service_adds_during_a_move_is_not_left_behind() {
 fn a_drain_stops_a_task_when_the_next_node_has_its_image_and_before_its_successor_starts() {
     type Change = fn(&mut Stepper);
     let table: [(&str, Change, bool); 4] = [
-        ("the image arrives", |w| w.image_faults.clear(), true),
-        ("the node is lost", |w| w.set_connected("node2", false), true),
-        ("the image is missing", |w| _ = w.image_faults.insert("image:1".into(), ImageFault::Missing), false),
+        ("the image arrives", |world| world.image_faults.clear(), true),
+        ("the node is lost", |world| world.set_connected("node2", false), true),
+        ("the image is missing", |world| _ = world.image_faults.insert("image:1".into(), ImageFault::Missing), false),
         ("nothing happens", |_| {}, false),
     ];
     for (what, change, is_stopped) in table {
         let mut w = world();
-        w.node("node1", |n| n.set_availability(Availability::Pause));
+        w.node("node1", |spec| spec.set_availability(Availability::Pause));
         w.start("web", spec("web", 1));
         let old = w.ready("web").remove(0);
         assert_eq!(old.node_id, "node2");
         w.image_faults.insert("image:1".into(), ImageFault::Endless);
-        w.node("node2", |n| n.set_availability(Availability::Drain));
+        w.node("node2", |spec| spec.set_availability(Availability::Drain));
         w.rest(6);
         assert!(w.state.task(old.id()).unwrap().is_ready(), "{what}: stopped without the image");
         change(&mut w);
@@ -445,9 +453,9 @@ fn a_drain_stops_a_task_when_the_next_node_has_its_image_and_before_its_successo
 
 #[test]
 fn a_drain_moves_volumes_to_a_node_that_can_take_them() {
-    let fill = |w: &mut Stepper, node: &str| {
+    let fill = |world: &mut Stepper, node: &str| {
         let kind = Some(node_fault::Kind::Disk(DiskFault { state: DiskState::Full.into(), ..DiskFault::default() }));
-        change_facts(w, node, |facts| facts.faults.push(NodeFault { since_ns: 0, kind }));
+        change_facts(world, node, |facts| facts.faults.push(NodeFault { since_ns: 0, kind }));
     };
     for (bad, good) in [("node1", "host-node2"), ("node2", "host-node1")] {
         for is_full in [true, false] {
@@ -484,12 +492,12 @@ fn a_drain_names_what_cannot_leave_and_begins_only_after_its_moves() {
     constrain(&mut pinned, "node.id==node0");
     w.start("pinned", pinned);
     w.start("web", spec("web", 6));
-    w.update("db", |s| constrain(s, "node.id==node0"));
+    w.update("db", |spec| constrain(spec, "node.id==node0"));
     let node = w.state.node(NodeId::new("node0")).unwrap();
-    let forecast = |w: &Stepper| moves::forecast(&w.state, &node, &[], UnixTime::from_ns(w.now));
-    let stranded = |w: &Stepper| forecast(w).stranded.into_iter().map(|one| one.task).collect::<Vec<_>>();
+    let forecast = |world: &Stepper| moves::forecast(&world.state, &node, &[], UnixTime::from_ns(world.now));
+    let stranded = |world: &Stepper| forecast(world).stranded.into_iter().map(|one| one.task).collect::<Vec<_>>();
     assert_eq!(stranded(&w), ["backup.1", "db.1", "pinned.1"]);
-    w.node("node0", |n| n.set_availability(Availability::Drain));
+    w.node("node0", |spec| spec.set_availability(Availability::Drain));
     w.rest(6);
     assert_eq!(stranded(&w), ["backup.1", "db.1"], "a second drain still sees the tasks that wait for the node");
     // The tasks of web have to be verified, and the others get time to find a node.
@@ -501,12 +509,12 @@ fn a_drain_names_what_cannot_leave_and_begins_only_after_its_moves() {
 #[test]
 fn a_drain_with_moves_stops_no_task_whose_data_has_arrived_since() {
     let mut w = world();
-    let start_on = |w: &mut Stepper, name: &str, node: &str| {
+    let start_on = |world: &mut Stepper, name: &str, node: &str| {
         let mut spec = mounting(name, &[name]);
         constrain(&mut spec, &format!("node.id=={node}"));
-        w.start(name, spec);
-        obey(w, node);
-        w.update(name, |spec| task(spec).placement = None);
+        world.start(name, spec);
+        obey(world, node);
+        world.update(name, |spec| task(spec).placement = None);
     };
     start_on(&mut w, "other", "node2");
     let (node, now) = (w.state.node(NodeId::new("node0")).unwrap(), UnixTime::from_ns(w.now));
@@ -549,11 +557,11 @@ fn a_recovery_takes_the_newest_copy_whose_origin_is_known() {
         change_facts(&mut w, node, |facts| facts.volumes.get_or_insert_default().retained = retained);
     }
     w.remove_node("node1");
-    let choose = |w: &Stepper, host: &str, content_ns, error: Option<&str>| {
+    let choose = |world: &Stepper, host: &str, content_ns, error: Option<&str>| {
         let source = CopySource::Backup { target: "/backup".into(), snapshot: "1".into(), host: host.into() };
         let (snapshots, error) = (vec![CandidateCopy { source, content_ns }], error.map(str::to_owned));
         let listed = RepositoryContent { volume: "data".into(), is_of_swarm: false, snapshots, error };
-        LostVolumes::of(&w.state, "data")?.choose(&[listed], None, &[])
+        LostVolumes::of(&world.state, "data")?.choose(&[listed], None, &[])
     };
     for (host, time, is_backup) in [(owner.as_str(), 1, false), (&owner, now, true), ("former", now, false)] {
         let chosen = choose(&w, host, time, None).unwrap();
@@ -616,9 +624,9 @@ fn a_recovery_takes_only_the_recorded_snapshot_of_the_swarm() {
 fn a_recovery_adopts_all_its_volumes_or_none() {
     let mut w = world();
     let names = ["data", "log"].map(str::to_owned);
-    let adopt = |w: &Stepper| {
-        let target = w.state.node(NodeId::new("node1")).unwrap();
-        moves::recovery::adopt(&w.state, &names, &target, "recovery", UnixTime::from_ns(w.now))
+    let adopt = |world: &Stepper| {
+        let target = world.state.node(NodeId::new("node1")).unwrap();
+        moves::recovery::adopt(&world.state, &names, &target, "recovery", UnixTime::from_ns(world.now))
     };
     names.iter().for_each(|name| add_copy(&mut w, "node1", name));
     change_facts(&mut w, "node0", |facts| _ = facts.volumes.get_or_insert_default().present.remove("data"));
@@ -655,8 +663,8 @@ fn a_stack_leaves_room_for_other_backups_and_those_that_wait_are_a_condition() {
     assert_eq!(ids(&running), ["a_1", "a_2", "data"]);
     assert_eq!(ids(&swarm_backups::due(&w.state, later, &running)), [""], "the state needs no place");
 
-    let is_reported = |w: &Stepper| {
-        let report = conditions::of_swarm(&w.state, &conditions::Observations::default());
+    let is_reported = |world: &Stepper| {
+        let report = conditions::of_swarm(&world.state, &conditions::Observations::default());
         report.conditions.iter().any(|condition| condition.message.contains("backup of volume log did not finish"))
     };
     assert!(!is_reported(&w));
@@ -674,12 +682,13 @@ fn the_backups_of_a_swarm_follow_a_volume_and_are_repeated_after_a_failure() {
     use skep_domain::volumes::swarm_backups;
 
     let mut w = world();
-    let change = |w: &mut Stepper, volume: &str, kind| {
+    let change = |world: &mut Stepper, volume: &str, kind| {
         let change = BackupChange { kind: Some(kind), volume: volume.into() };
-        swarm_backups::change(&w.state, &change, UnixTime::from_ns(w.now)).map(|action| w.must(Vec::from_iter(action)))
+        swarm_backups::change(&world.state, &change, UnixTime::from_ns(world.now))
+            .map(|action| world.must(Vec::from_iter(action)))
     };
-    let due = |w: &Stepper, minutes: i64| {
-        let due = swarm_backups::due(&w.state, UnixTime::from_ns(w.now + minutes * 60 * SECOND), &[]);
+    let due = |world: &Stepper, minutes: i64| {
+        let due = swarm_backups::due(&world.state, UnixTime::from_ns(world.now + minutes * 60 * SECOND), &[]);
         due.iter().map(|part| part.id().to_owned()).collect::<Vec<_>>()
     };
     for (name, labels) in [("own", [].into()), ("shop_key", [(skep_proto::STACK_LABEL.into(), "shop".into())].into())] {

@@ -14,7 +14,7 @@ fn a_node_that_never_connects_is_down_after_its_timeout() {
     w.must(vec![Action::new(change)]);
     w.set_connected("node1", false);
     let begun = w.now;
-    let state = |w: &Stepper| w.status("node1").state();
+    let state = |world: &Stepper| world.status("node1").state();
     while w.now < begun + 14 * SECOND {
         w.turn(500, 5);
         assert_eq!(state(&w), NodeState::Unknown, "after {} ns", w.now - begun);
@@ -84,24 +84,26 @@ fn a_node_that_left_is_down_at_once_and_stays_down() {
     assert_eq!(w.status("node0").cause(), DownCause::Left);
     assert!(w.settle().actions.is_empty());
     w.rest(3);
-    assert!(w.ready("web").iter().all(|t| t.node_id != "node0"));
+    assert!(w.ready("web").iter().all(|task| task.node_id != "node0"));
 }
 
 #[test]
 fn a_dead_nodes_tasks_run_elsewhere_and_keep_their_addresses_until_it_is_known() {
     let mut w = world(3);
     w.start("web", web(3));
-    let on_dead: Vec<_> = w.tasks("web").into_iter().filter(|t| t.node_id == "node0").collect();
+    let on_dead: Vec<_> = w.tasks("web").into_iter().filter(|task| task.node_id == "node0").collect();
     w.set_connected("node0", false);
     w.rest(8);
     assert_eq!(w.status("node0").state(), NodeState::Down);
     let ready = w.ready("web");
     assert_eq!(ready.len(), 3);
-    assert!(ready.iter().all(|t| t.node_id != "node0"));
+    assert!(ready.iter().all(|task| task.node_id != "node0"));
     for task in on_dead {
         let old = w.state.task(task.id()).unwrap();
         assert_eq!((old.observed(), old.desired_state()), (TaskState::Running, TaskState::Shutdown));
-        assert!(ready.iter().all(|t| t.networks.iter().all(|n| old.networks.iter().all(|o| o.address != n.address))));
+        assert!(ready.iter().all(|task| {
+            task.networks.iter().all(|network| old.networks.iter().all(|previous| previous.address != network.address))
+        }));
     }
     w.set_connected("node0", true);
     w.rest(20);
@@ -127,13 +129,13 @@ fn a_dead_node_is_found_by_a_leader_whose_clock_is_behind() {
 fn a_drained_node_is_left_and_a_paused_one_is_not() {
     let mut w = world(3);
     w.start("web", web(3));
-    w.node("node1", |s| s.availability = Availability::Pause.into());
-    w.node("node0", |s| s.availability = Availability::Drain.into());
+    w.node("node1", |spec| spec.availability = Availability::Pause.into());
+    w.node("node0", |spec| spec.availability = Availability::Drain.into());
     w.rest(12);
     let ready = w.ready("web");
     assert_eq!(ready.len(), 3);
-    assert!(ready.iter().all(|t| t.node_id != "node0"));
-    assert_eq!(ready.iter().filter(|t| t.node_id == "node1").count(), 1);
+    assert!(ready.iter().all(|task| task.node_id != "node0"));
+    assert_eq!(ready.iter().filter(|task| task.node_id == "node1").count(), 1);
 }
 
 #[test]
@@ -143,12 +145,12 @@ fn start_first_leaves_a_drained_node_without_a_gap() {
     wanted.update = Some(UpdateConfig { order: UpdateOrder::StartFirst.into(), ..UpdateConfig::default() });
     w.start("web", wanted);
     let node = w.ready("web")[0].node_id.clone();
-    w.node(&node, |s| s.availability = Availability::Drain.into());
+    w.node(&node, |spec| spec.availability = Availability::Drain.into());
     for _ in 0..30 {
         w.turn(100, 1);
         assert!(!w.ready("web").is_empty(), "no task of web is ready");
     }
-    assert!(w.ready("web").iter().all(|t| t.node_id != node));
+    assert!(w.ready("web").iter().all(|task| task.node_id != node));
     assert_eq!(w.ready("web").len(), 1);
 }
 
@@ -160,27 +162,27 @@ fn a_node_is_drained_start_first_within_the_parallelism_of_updates() {
         let mut wanted = web(6);
         wanted.update = Some(UpdateConfig { parallelism, ..UpdateConfig::default() });
         w.start("web", wanted);
-        w.node("node0", |s| {
-            s.availability = Availability::Drain.into();
-            s.annotations.get_or_insert_default().labels.insert("skep.drain".into(), "start-first".into());
+        w.node("node0", |spec| {
+            spec.availability = Availability::Drain.into();
+            spec.annotations.get_or_insert_default().labels.insert("skep.drain".into(), "start-first".into());
         });
         let (mut fewest, mut most) = (6, 6);
         for _ in 0..60 {
             w.turn(100, 1);
             fewest = fewest.min(w.ready("web").len());
-            most = most.max(w.tasks("web").iter().filter(|t| t.in_service() && t.occupies_node()).count());
+            most = most.max(w.tasks("web").iter().filter(|task| task.in_service() && task.occupies_node()).count());
         }
         assert_eq!((fewest, most), expected, "{nodes} nodes, parallelism {parallelism}");
-        assert!(w.ready("web").iter().all(|t| t.node_id != "node0"));
+        assert!(w.ready("web").iter().all(|task| task.node_id != "node0"));
     }
 }
 
 #[test]
 fn the_order_of_a_drain_ends_with_the_drain() {
     let mut w = world(2);
-    w.node("node0", |s| {
-        s.availability = Availability::Drain.into();
-        s.drain_start_first = true;
+    w.node("node0", |spec| {
+        spec.availability = Availability::Drain.into();
+        spec.drain_start_first = true;
     });
     let node = w.state.node(NodeId::new("node0")).unwrap();
     for (availability, is_kept) in [(Availability::Drain, true), (Availability::Active, false)] {
@@ -202,11 +204,11 @@ fn a_container_gives_up_its_place_on_a_network_when_its_node_stays_down() {
     assert_eq!(w.ready("place").len(), 1);
     w.set_connected("node0", false);
     let since = w.now;
-    let at = |w: &mut Stepper, hours: i64| {
-        w.now = since + hours * 3600 * SECOND;
-        w.heartbeat("node1");
-        w.settle();
-        w.state.service(ServiceId::new("place")).is_some()
+    let at = |world: &mut Stepper, hours: i64| {
+        world.now = since + hours * 3600 * SECOND;
+        world.heartbeat("node1");
+        world.settle();
+        world.state.service(ServiceId::new("place")).is_some()
     };
     assert!(at(&mut w, 1) && at(&mut w, 24), "its node may come back");
     assert!(!at(&mut w, 25));
@@ -252,7 +254,7 @@ fn a_new_node_needs_a_usable_address_and_a_machine_may_join_again() {
 fn the_tasks_of_a_departing_node_leave_the_balancers_before_they_stop() {
     let mut w = world(3);
     w.start("web", web(3));
-    let departure = |w: &Stepper| membership::departure(&w.state, NodeId::new("node0"));
+    let departure = |world: &Stepper| membership::departure(&world.state, NodeId::new("node0"));
     w.must(departure(&w));
     w.settle();
     let old = w.tasks("web").into_iter().find(|task| task.node_id == "node0").unwrap();

@@ -74,9 +74,9 @@ fn a_one_off_task_gets_no_traffic_and_is_no_part_of_an_update() {
 fn a_one_off_task_is_never_replaced_and_ends_with_its_lease_or_its_service() {
     let mut w = Stepper::new(2);
     w.start("web", spec("web", 0));
-    let wait = |w: &mut Stepper, seconds: i64| {
-        w.skip(seconds * SECOND);
-        w.rest(4);
+    let wait = |world: &mut Stepper, seconds: i64| {
+        world.skip(seconds * SECOND);
+        world.rest(4);
     };
     let first = start(&mut w, "web", "run");
     w.fail(&first.id);

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn an_unschedulable_task_reports_its_reason_once() {
     let mut w = world(3);
-    w.node("node0", |s| s.availability = Availability::Pause.into());
+    w.node("node0", |spec| spec.availability = Availability::Pause.into());
     let mut wanted = spec("big", 2);
     let task = wanted.task.as_mut().unwrap();
     task.placement = Some(Placement { constraints: vec!["node.id != node1".into()], ..Placement::default() });
@@ -13,7 +13,7 @@ fn an_unschedulable_task_reports_its_reason_once() {
     task.resources = Some(ResourceRequirements { reservations, ..ResourceRequirements::default() });
     w.create("big", wanted).unwrap();
     w.settle();
-    let waiting = w.tasks("big").into_iter().find(|t| t.observed() == TaskState::Pending).unwrap();
+    let waiting = w.tasks("big").into_iter().find(|task| task.observed() == TaskState::Pending).unwrap();
     assert_eq!(
         waiting.status.unwrap().message,
         "no suitable node (1 node not available for new tasks; insufficient resources on 1 node; \
@@ -22,7 +22,7 @@ fn an_unschedulable_task_reports_its_reason_once() {
     let before = w.index;
     w.settle();
     assert_eq!(w.index, before, "said once");
-    w.node("node0", |s| s.availability = Availability::Active.into());
+    w.node("node0", |spec| spec.availability = Availability::Active.into());
     w.rest(2);
     assert_eq!(w.ready("big").len(), 2);
     let mut wanted = spec("plugin", 1);
@@ -41,7 +41,7 @@ fn a_node_takes_as_many_tasks_as_its_bridge_has_ports() {
     w.create("two", spec("two", 600)).unwrap();
     w.rest(2);
     assert_eq!(w.ready("one").len() + w.ready("two").len(), 1000);
-    let waiting = w.tasks("two").into_iter().find(|t| t.observed() == TaskState::Pending).unwrap();
+    let waiting = w.tasks("two").into_iter().find(|task| task.observed() == TaskState::Pending).unwrap();
     assert_eq!(waiting.status.unwrap().error, "no suitable node (node limit of 1000 tasks reached)");
 }
 
@@ -53,13 +53,13 @@ fn a_lost_node_rewrites_the_messages_of_few_waiting_tasks_only() {
         let constraints = vec![format!("node.id == {constraint}")];
         task(&mut wanted).placement = Some(Placement { constraints, ..Placement::default() });
         if name == "pinned" {
-            w.node("node1", |s| s.availability = Availability::Pause.into());
+            w.node("node1", |spec| spec.availability = Availability::Pause.into());
         }
         w.create(name, wanted).unwrap();
     }
     w.rest(2);
     let before = ["many", "pinned"].map(|name| w.tasks(name));
-    w.node("node0", |s| s.availability = Availability::Pause.into());
+    w.node("node0", |spec| spec.availability = Availability::Pause.into());
     w.rest(2);
     assert_eq!(["many", "pinned"].map(|name| w.tasks(name)), before);
     for (name, why) in [
@@ -91,13 +91,13 @@ fn spread_preferences_come_before_load() {
     let mut w = world(5);
     for n in 0..5 {
         let zone = if n == 0 { "a" } else { "b" };
-        w.node(&format!("node{n}"), |s| s.annotations = labelled(&[("zone", zone)]));
+        w.node(&format!("node{n}"), |spec| spec.annotations = labelled(&[("zone", zone)]));
     }
     let mut wanted = spec("web", 8);
     task(&mut wanted).placement = Some(Placement { spread: vec!["node.labels.zone".into()], ..Placement::default() });
     w.create("web", wanted).unwrap();
     w.rest(2);
-    let on = |node: &str| w.ready("web").iter().filter(|t| t.node_id == node).count();
+    let on = |node: &str| w.ready("web").iter().filter(|task| task.node_id == node).count();
     assert_eq!((on("node0"), on("node1"), on("node4")), (4, 1, 1));
     for (limit, is_exceeded) in [(0, false), (3, true), (4, false)] {
         let mut limited = w.service("web").spec().clone();
@@ -111,7 +111,7 @@ fn spread_preferences_come_before_load() {
     for replicas in [6, 2] {
         w.update("web", |spec| scale(spec, replicas));
         w.rest(3);
-        assert_eq!(w.ready("web").iter().filter(|t| t.node_id == "node0").count() as u64, replicas / 2);
+        assert_eq!(w.ready("web").iter().filter(|task| task.node_id == "node0").count() as u64, replicas / 2);
     }
 }
 
@@ -120,10 +120,10 @@ fn a_full_network_keeps_tasks_waiting_with_the_reason() {
     let mut w = Stepper::new(1);
     // Six usable addresses: gateway, virtual address, four for tasks and the balancer.
     w.create_network("tiny-id", "tiny", "10.99.0.0/29");
-    let for_container = |w: &Stepper| {
+    let for_container = |world: &Stepper| {
         skep_admission::validate::free_address(
-            &w.state,
-            &w.state.network(skep_proto::id::NetworkId::new("tiny-id")).unwrap(),
+            &world.state,
+            &world.state.network(skep_proto::id::NetworkId::new("tiny-id")).unwrap(),
         )
     };
     assert_eq!(for_container(&w), Ok(()));
@@ -131,7 +131,7 @@ fn a_full_network_keeps_tasks_waiting_with_the_reason() {
     attach(&mut wanted, "tiny");
     w.start("web", wanted);
     assert!(for_container(&w).unwrap_err().to_string().starts_with("network tiny has no free address"));
-    let waiting: Vec<_> = w.tasks("web").into_iter().filter(|t| t.observed() == TaskState::New).collect();
+    let waiting: Vec<_> = w.tasks("web").into_iter().filter(|task| task.observed() == TaskState::New).collect();
     assert!(!waiting.is_empty());
     let status = waiting[0].status.as_ref().unwrap();
     assert!(status.message.starts_with("network tiny has no free address left in 10.99.0.0/29"), "{status:?}");

@@ -15,10 +15,10 @@ fn an_update_goes_on_once_the_new_task_accepts_connections() {
         w.create("web", wanted).unwrap();
         w.rest(5);
         w.image_faults.insert("image:2".into(), ImageFault::Late);
-        w.update("web", |s| container(s).image = "image:2".into());
+        w.update("web", |spec| container(spec).image = "image:2".into());
         w.rest(20);
         assert_eq!(w.ready("web").len(), serving, "{order:?}: one task is replaced, the others serve");
-        let new = w.tasks("web").into_iter().filter(|t| t.in_service() && !t.is_ready()).collect::<Vec<_>>();
+        let new = w.tasks("web").into_iter().filter(|task| task.in_service() && !task.is_ready()).collect::<Vec<_>>();
         assert_eq!(new.len(), 1, "{order:?}");
 
         let (task, node) = (&new[0].id, &new[0].node_id);
@@ -30,7 +30,7 @@ fn an_update_goes_on_once_the_new_task_accepts_connections() {
         w.rest(40);
         let version = w.service("web").spec_version;
         let ready = w.ready("web");
-        assert!(ready.len() == 3 && ready.iter().all(|t| t.spec_version == version), "{order:?}: {ready:?}");
+        assert!(ready.len() == 3 && ready.iter().all(|task| task.spec_version == version), "{order:?}: {ready:?}");
     }
 }
 
@@ -43,9 +43,9 @@ fn a_rollback_keeps_the_task_that_a_start_first_update_has_not_replaced_yet() {
     w.start("web", wanted.clone());
     let serving = w.ready("web").remove(0).id;
     w.image_faults.insert("image:2".into(), ImageFault::Late);
-    w.update("web", |s| container(s).image = "image:2".into());
+    w.update("web", |spec| container(spec).image = "image:2".into());
     w.rest(20);
-    w.update("web", |s| *s = ServiceSpec { update: None, ..wanted });
+    w.update("web", |spec| *spec = ServiceSpec { update: None, ..wanted });
     w.rest(40);
     let left: Vec<String> = w.tasks("web").into_iter().filter(Task::in_service).map(|task| task.id).collect();
     assert_eq!(left, [serving]);

@@ -34,16 +34,16 @@ fn only_tasks_that_can_move_and_even_out_a_difference_are_chosen() {
     type Change = fn(&mut ServiceSpec);
     let table: [(&str, Change, Result<usize, &str>); 7] = [
         ("two nodes are new", |_| {}, Ok(2)),
-        ("the difference is one", |s| scale(s, 2), Ok(0)),
-        ("volumes", |s| container(s).mounts = vec![volume("data")], Err("volumes")),
-        ("ports of nodes", |s| s.endpoint = published(0, PublishMode::Host), Err("ports")),
-        ("constraints", |s| constrain(s, "node.id!=node3"), Ok(2)),
-        ("global", |s| s.mode = Some(service_spec::Mode::Global(Global {})), Err("replicated")),
+        ("the difference is one", |spec| scale(spec, 2), Ok(0)),
+        ("volumes", |spec| container(spec).mounts = vec![volume("data")], Err("volumes")),
+        ("ports of nodes", |spec| spec.endpoint = published(0, PublishMode::Host), Err("ports")),
+        ("constraints", |spec| constrain(spec, "node.id!=node3"), Ok(2)),
+        ("global", |spec| spec.mode = Some(service_spec::Mode::Global(Global {})), Err("replicated")),
         (
             "too large for the new nodes",
-            |s| {
+            |spec| {
                 let reservations = Some(Resources { memory_bytes: 2 << 30, ..Resources::default() });
-                task(s).resources = Some(ResourceRequirements { reservations, ..Default::default() });
+                task(spec).resources = Some(ResourceRequirements { reservations, ..Default::default() });
             },
             Ok(2),
         ),
@@ -61,12 +61,12 @@ fn only_tasks_that_can_move_and_even_out_a_difference_are_chosen() {
 
 #[test]
 fn preferences_count_before_nodes() {
-    let mut w = uneven(|s| {
-        task(s).placement = Some(Placement { spread: vec!["node.labels.zone".into()], ..Placement::default() });
+    let mut w = uneven(|spec| {
+        task(spec).placement = Some(Placement { spread: vec!["node.labels.zone".into()], ..Placement::default() });
     });
     // Three zones: both old nodes are in one.
     for (node, zone) in [("node0", "a"), ("node1", "a"), ("node2", "b"), ("node3", "c")] {
-        w.node(node, |s| s.annotations = labelled(&[("zone", zone)]));
+        w.node(node, |spec| spec.annotations = labelled(&[("zone", zone)]));
     }
     w.rest(2);
     let moves = rebalance::relocations(&w.state, &w.service("web"), UnixTime::from_ns(w.now)).unwrap();
@@ -95,7 +95,8 @@ fn tasks_move_one_after_another_and_all_stay_in_service() {
 
 #[test]
 fn an_automatic_move_waits_until_nodes_have_stayed_for_a_minute() {
-    let mut w = uneven(|s| drop(s.annotations.as_mut().unwrap().labels.insert("skep.rebalance".into(), "auto".into())));
+    let mut w =
+        uneven(|spec| drop(spec.annotations.as_mut().unwrap().labels.insert("skep.rebalance".into(), "auto".into())));
     w.rest(100);
     assert_eq!(on_nodes(&w)["node2"], 0);
     // A returning node restarts the one-minute delay.
@@ -120,7 +121,7 @@ fn all_services_together_even_out_the_load_of_nodes() {
         let names: Vec<String> = (0..replicas.len()).map(|number| format!("s{number}")).collect();
         names.iter().zip(replicas).for_each(|(name, replicas)| w.start(name, spec(name, *replicas)));
         w.node("node1", |node| node.availability = Availability::Active.into());
-        let ready = |w: &Stepper| names.iter().flat_map(|name| w.ready(name)).collect::<Vec<Task>>();
+        let ready = |world: &Stepper| names.iter().flat_map(|name| world.ready(name)).collect::<Vec<Task>>();
         let before = ready(&w);
         let (actions, services) = rebalance::all(&w.state, UnixTime::from_ns(w.now));
         let moves: Vec<&Relocation> = services.iter().flat_map(|service| &service.moves).collect();
@@ -132,7 +133,8 @@ fn all_services_together_even_out_the_load_of_nodes() {
             assert!(ready(&w).len() >= before.len(), "{replicas:?}");
         }
         let after = ready(&w);
-        let loads: Vec<usize> = w.state.nodes().map(|n| after.iter().filter(|t| t.node_id == n.id).count()).collect();
+        let loads: Vec<usize> =
+            w.state.nodes().map(|node| after.iter().filter(|task| task.node_id == node.id).count()).collect();
         assert!(loads.iter().max().unwrap() - loads.iter().min().unwrap() <= 1, "{replicas:?}: {loads:?}");
         let new: Vec<&str> =
             after.iter().filter(|task| !before.contains(task)).map(|task| task.node_id.as_str()).collect();
@@ -151,6 +153,9 @@ fn tasks_that_cannot_move_count_as_load() {
     w.start("web", spec("web", 1));
     w.add_node("node1");
     let (_, services) = rebalance::all(&w.state, UnixTime::from_ns(w.now));
-    let found: Vec<_> = services.iter().map(|s| (s.name.as_str(), s.moves.len(), s.reason.is_empty())).collect();
+    let found: Vec<_> = services
+        .iter()
+        .map(|service| (service.name.as_str(), service.moves.len(), service.reason.is_empty()))
+        .collect();
     assert_eq!(found, [("db", 0, false), ("web", 1, true)]);
 }

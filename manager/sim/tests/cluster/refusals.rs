@@ -56,107 +56,111 @@ fn logging(spec: &mut ServiceSpec, name: &str, option: (&str, &str)) {
 
 /// Field names, each with a change that makes the field invalid.
 const WRONG: &[(&str, Change)] = &[
-    ("Labels", |s| s.annotations.as_mut().unwrap().labels = map(&[(" ", "x")])),
-    ("Labels", |s| s.annotations.as_mut().unwrap().labels = map(&[("a", "\0")])),
-    ("TaskTemplate.ContainerSpec.Labels", |s| container(s).labels = map(&[("", "x")])),
-    ("Labels", |s| s.annotations.as_mut().unwrap().labels = map(&[("skep.readiness.timeout", "soon")])),
-    ("TaskTemplate.ContainerSpec.Mounts.Source", |s| {
-        container(s).mounts.push(mount(MountType::Volume, "../data", "/data"));
+    ("Labels", |spec| spec.annotations.as_mut().unwrap().labels = map(&[(" ", "x")])),
+    ("Labels", |spec| spec.annotations.as_mut().unwrap().labels = map(&[("a", "\0")])),
+    ("TaskTemplate.ContainerSpec.Labels", |spec| container(spec).labels = map(&[("", "x")])),
+    ("Labels", |spec| spec.annotations.as_mut().unwrap().labels = map(&[("skep.readiness.timeout", "soon")])),
+    ("TaskTemplate.ContainerSpec.Mounts.Source", |spec| {
+        container(spec).mounts.push(mount(MountType::Volume, "../data", "/data"));
     }),
-    ("TaskTemplate.ContainerSpec.Mounts", |s| {
-        container(s).mounts = vec![mount(MountType::Tmpfs, "", "/a"), mount(MountType::Bind, "/x", "/b/../a")];
+    ("TaskTemplate.ContainerSpec.Mounts", |spec| {
+        container(spec).mounts = vec![mount(MountType::Tmpfs, "", "/a"), mount(MountType::Bind, "/x", "/b/../a")];
     }),
-    ("TaskTemplate.ContainerSpec.Mounts", |s| container(s).mounts.push(mount(MountType::Tmpfs, "", "/proc/sys"))),
-    ("TaskTemplate.ContainerSpec.Mounts", |s| {
-        container(s).mounts.push(mount(MountType::Bind, "/x/{{.Task.Slot}}", "/x"));
+    ("TaskTemplate.ContainerSpec.Mounts", |spec| container(spec).mounts.push(mount(MountType::Tmpfs, "", "/proc/sys"))),
+    ("TaskTemplate.ContainerSpec.Mounts", |spec| {
+        container(spec).mounts.push(mount(MountType::Bind, "/x/{{.Task.Slot}}", "/x"));
     }),
-    ("TaskTemplate.ContainerSpec.Mounts.Source", |s| container(s).mounts.push(mount(MountType::Bind, "x", "/x"))),
-    ("TaskTemplate.ContainerSpec.Mounts.Source", |s| container(s).mounts.push(mount(MountType::Tmpfs, "/x", "/x"))),
-    ("TaskTemplate.ContainerSpec.Mounts.TmpfsOptions.Mode", |s| {
-        container(s).mounts.push(Mount { tmpfs_mode: 0o10000, ..mount(MountType::Tmpfs, "", "/x") });
+    ("TaskTemplate.ContainerSpec.Mounts.Source", |spec| container(spec).mounts.push(mount(MountType::Bind, "x", "/x"))),
+    ("TaskTemplate.ContainerSpec.Mounts.Source", |spec| {
+        container(spec).mounts.push(mount(MountType::Tmpfs, "/x", "/x"))
     }),
-    ("TaskTemplate.ContainerSpec.Mounts.TmpfsOptions", |s| {
-        container(s).mounts.push(Mount { tmpfs_size_bytes: 1, ..mount(MountType::Bind, "/x", "/x") });
+    ("TaskTemplate.ContainerSpec.Mounts.TmpfsOptions.Mode", |spec| {
+        container(spec).mounts.push(Mount { tmpfs_mode: 0o10000, ..mount(MountType::Tmpfs, "", "/x") });
     }),
-    ("TaskTemplate.ContainerSpec.Mounts.BindOptions.Propagation", |s| {
-        container(s).mounts.push(Mount { propagation: "rslow".into(), ..mount(MountType::Bind, "/x", "/x") });
+    ("TaskTemplate.ContainerSpec.Mounts.TmpfsOptions", |spec| {
+        container(spec).mounts.push(Mount { tmpfs_size_bytes: 1, ..mount(MountType::Bind, "/x", "/x") });
     }),
-    ("TaskTemplate.ContainerSpec.Secrets.File.Name", |s| container(s).secrets.push(secret("x/.."))),
-    ("TaskTemplate.ContainerSpec.Secrets.File.Name", |s| container(s).secrets.push(secret("x/"))),
-    ("TaskTemplate.ContainerSpec.Secrets", |s| container(s).secrets.push(secret("a\0"))),
-    ("TaskTemplate.ContainerSpec.Secrets", |s| container(s).secrets.push(secret("/proc/x"))),
-    ("TaskTemplate.ContainerSpec.Secrets", |s| container(s).secrets = vec![secret("a"), secret("/run/secrets/a")]),
-    ("TaskTemplate.ContainerSpec.Configs", |s| {
-        container(s).secrets = vec![secret("a")];
-        container(s).configs = vec![config("/run/secrets/a")];
+    ("TaskTemplate.ContainerSpec.Mounts.BindOptions.Propagation", |spec| {
+        container(spec).mounts.push(Mount { propagation: "rslow".into(), ..mount(MountType::Bind, "/x", "/x") });
     }),
-    ("TaskTemplate.ContainerSpec.Configs", |s| {
-        container(s).mounts.push(mount(MountType::Tmpfs, "", "/key"));
-        container(s).configs = vec![config("")];
+    ("TaskTemplate.ContainerSpec.Secrets.File.Name", |spec| container(spec).secrets.push(secret("x/.."))),
+    ("TaskTemplate.ContainerSpec.Secrets.File.Name", |spec| container(spec).secrets.push(secret("x/"))),
+    ("TaskTemplate.ContainerSpec.Secrets", |spec| container(spec).secrets.push(secret("a\0"))),
+    ("TaskTemplate.ContainerSpec.Secrets", |spec| container(spec).secrets.push(secret("/proc/x"))),
+    ("TaskTemplate.ContainerSpec.Secrets", |spec| {
+        container(spec).secrets = vec![secret("a"), secret("/run/secrets/a")]
     }),
-    ("TaskTemplate.ContainerSpec.Configs.File.UID", |s| {
+    ("TaskTemplate.ContainerSpec.Configs", |spec| {
+        container(spec).secrets = vec![secret("a")];
+        container(spec).configs = vec![config("/run/secrets/a")];
+    }),
+    ("TaskTemplate.ContainerSpec.Configs", |spec| {
+        container(spec).mounts.push(mount(MountType::Tmpfs, "", "/key"));
+        container(spec).configs = vec![config("")];
+    }),
+    ("TaskTemplate.ContainerSpec.Configs.File.UID", |spec| {
         let mut wrong = config("a");
         wrong.file.as_mut().unwrap().uid = "root".into();
-        container(s).configs.push(wrong);
+        container(spec).configs.push(wrong);
     }),
-    ("TaskTemplate.Placement.Constraints", |s| constrain(s, "node.role=manager")),
-    ("TaskTemplate.Placement.Constraints", |s| constrain(s, "node.labels.a>==1")),
-    ("TaskTemplate.Placement.MaxReplicas", |s| {
-        s.mode = Some(service_spec::Mode::Global(Global {}));
-        task(s).placement = Some(Placement { max_replicas: 1, ..Placement::default() });
+    ("TaskTemplate.Placement.Constraints", |spec| constrain(spec, "node.role=manager")),
+    ("TaskTemplate.Placement.Constraints", |spec| constrain(spec, "node.labels.a>==1")),
+    ("TaskTemplate.Placement.MaxReplicas", |spec| {
+        spec.mode = Some(service_spec::Mode::Global(Global {}));
+        task(spec).placement = Some(Placement { max_replicas: 1, ..Placement::default() });
     }),
-    ("TaskTemplate.RestartPolicy", |s| {
-        task(s).restart = Some(RestartPolicy { delay_ns: Some(i64::MAX), ..RestartPolicy::default() });
+    ("TaskTemplate.RestartPolicy", |spec| {
+        task(spec).restart = Some(RestartPolicy { delay_ns: Some(i64::MAX), ..RestartPolicy::default() });
     }),
-    ("TaskTemplate.RestartPolicy", |s| {
-        task(s).restart = Some(RestartPolicy { window_ns: Some(-1), ..RestartPolicy::default() });
+    ("TaskTemplate.RestartPolicy", |spec| {
+        task(spec).restart = Some(RestartPolicy { window_ns: Some(-1), ..RestartPolicy::default() });
     }),
-    ("TaskTemplate.LogDriver.Options", |s| logging(s, "syslog", ("syslog-address", "ftp://server"))),
-    ("TaskTemplate.LogDriver.Name", |s| logging(s, "awslogs", ("max-file", "1"))),
-    ("TaskTemplate.LogDriver.Options", |s| logging(s, "json-file", ("max-size", "ten"))),
-    ("TaskTemplate.LogDriver.Options", |s| logging(s, "json-file", ("max-size", "1k"))),
-    ("TaskTemplate.LogDriver.Options", |s| logging(s, "local", ("max-file", "0"))),
-    ("TaskTemplate.Networks.Aliases", |s| {
+    ("TaskTemplate.LogDriver.Options", |spec| logging(spec, "syslog", ("syslog-address", "ftp://server"))),
+    ("TaskTemplate.LogDriver.Name", |spec| logging(spec, "awslogs", ("max-file", "1"))),
+    ("TaskTemplate.LogDriver.Options", |spec| logging(spec, "json-file", ("max-size", "ten"))),
+    ("TaskTemplate.LogDriver.Options", |spec| logging(spec, "json-file", ("max-size", "1k"))),
+    ("TaskTemplate.LogDriver.Options", |spec| logging(spec, "local", ("max-file", "0"))),
+    ("TaskTemplate.Networks.Aliases", |spec| {
         let aliases = vec!["a b".to_owned()];
-        task(s).networks.push(NetworkAttachmentConfig { target: "net".into(), aliases, ..Default::default() });
+        task(spec).networks.push(NetworkAttachmentConfig { target: "net".into(), aliases, ..Default::default() });
     }),
-    ("TaskTemplate.Networks", |s| {
-        attach(s, "net");
-        attach(s, "net");
+    ("TaskTemplate.Networks", |spec| {
+        attach(spec, "net");
+        attach(spec, "net");
     }),
-    ("UpdateConfig.Delay", |s| s.update = Some(UpdateConfig { delay_ns: YEARS, ..UpdateConfig::default() })),
-    ("UpdateConfig.Monitor", |s| s.update = Some(UpdateConfig { monitor_ns: -1, ..UpdateConfig::default() })),
-    ("UpdateConfig.Parallelism", |s| {
-        s.update = Some(UpdateConfig { parallelism: u64::MAX, ..UpdateConfig::default() });
+    ("UpdateConfig.Delay", |spec| spec.update = Some(UpdateConfig { delay_ns: YEARS, ..UpdateConfig::default() })),
+    ("UpdateConfig.Monitor", |spec| spec.update = Some(UpdateConfig { monitor_ns: -1, ..UpdateConfig::default() })),
+    ("UpdateConfig.Parallelism", |spec| {
+        spec.update = Some(UpdateConfig { parallelism: u64::MAX, ..UpdateConfig::default() });
     }),
-    ("RollbackConfig.MaxFailureRatio", |s| {
-        s.rollback = Some(UpdateConfig { max_failure_ratio: f64::NAN, ..UpdateConfig::default() });
+    ("RollbackConfig.MaxFailureRatio", |spec| {
+        spec.rollback = Some(UpdateConfig { max_failure_ratio: f64::NAN, ..UpdateConfig::default() });
     }),
-    ("RollbackConfig.FailureAction", |s| {
+    ("RollbackConfig.FailureAction", |spec| {
         let failure_action = FailureAction::Rollback.into();
-        s.rollback = Some(UpdateConfig { failure_action, ..UpdateConfig::default() });
+        spec.rollback = Some(UpdateConfig { failure_action, ..UpdateConfig::default() });
     }),
-    ("EndpointSpec.Ports", |s| {
-        attach(s, "host");
-        published(s, PortConfig { target_port: 80, published_port: 80, ..PortConfig::default() });
+    ("EndpointSpec.Ports", |spec| {
+        attach(spec, "host");
+        published(spec, PortConfig { target_port: 80, published_port: 80, ..PortConfig::default() });
     }),
-    ("TaskTemplate.ContainerSpec.Sysctls", |s| {
-        attach(s, "host");
-        container(s).sysctls = [("net.ipv4.ip_forward".to_owned(), "1".to_owned())].into();
+    ("TaskTemplate.ContainerSpec.Sysctls", |spec| {
+        attach(spec, "host");
+        container(spec).sysctls = [("net.ipv4.ip_forward".to_owned(), "1".to_owned())].into();
     }),
-    ("TaskTemplate.ContainerSpec.Sysctls", |s| {
-        container(s).ipc_mode = "host".into();
-        container(s).sysctls = [("kernel.shmmax".to_owned(), "1".to_owned())].into();
+    ("TaskTemplate.ContainerSpec.Sysctls", |spec| {
+        container(spec).ipc_mode = "host".into();
+        container(spec).sysctls = [("kernel.shmmax".to_owned(), "1".to_owned())].into();
     }),
-    ("TaskTemplate.Networks", |s| {
-        attach(s, "net");
-        attach(s, "host");
+    ("TaskTemplate.Networks", |spec| {
+        attach(spec, "net");
+        attach(spec, "host");
     }),
-    ("EndpointSpec.Ports.PublishedPort", |s| {
-        published(s, PortConfig { target_port: 80, published_port: 65_536, ..PortConfig::default() });
+    ("EndpointSpec.Ports.PublishedPort", |spec| {
+        published(spec, PortConfig { target_port: 80, published_port: 65_536, ..PortConfig::default() });
     }),
-    ("EndpointSpec.Ports.TargetPort", |s| {
-        published(s, PortConfig { target_port: 65_536, published_port: 80, ..PortConfig::default() });
+    ("EndpointSpec.Ports.TargetPort", |spec| {
+        published(spec, PortConfig { target_port: 65_536, published_port: 80, ..PortConfig::default() });
     }),
 ];
 
@@ -182,32 +186,32 @@ fn wrong_specs_are_refused_at_creation_and_at_update() {
 #[test]
 fn similar_valid_specs_are_accepted() {
     let fine: &[Change] = &[
-        |s| {
-            container(s).mounts = vec![
+        |spec| {
+            container(spec).mounts = vec![
                 mount(MountType::Bind, "/x", "/data"),
                 Mount { tmpfs_mode: 0o1777, tmpfs_size_bytes: 4096, ..mount(MountType::Tmpfs, "", "/dev/shm/x") },
                 Mount { propagation: "rslave".into(), ..mount(MountType::Bind, "/", "/host") },
             ];
         },
-        |s| {
-            container(s).secrets = vec![secret(""), secret("a/b"), secret("/etc/key")];
-            container(s).configs = vec![config(""), config("/etc/app/config..yml")];
+        |spec| {
+            container(spec).secrets = vec![secret(""), secret("a/b"), secret("/etc/key")];
+            container(spec).configs = vec![config(""), config("/etc/app/config..yml")];
         },
-        |s| constrain(s, "node.role != manager"),
-        |s| constrain(s, "node.role==x"),
-        |s| constrain(s, "node.rule==manager"),
-        |s| container(s).secrets.push(secret("../x")),
-        |s| attach(s, "host"),
-        |s| published(s, PortConfig { target_port: 80, mode: PublishMode::Host.into(), ..PortConfig::default() }),
-        |s| logging(s, "none", ("max-size", "4k")),
-        |s| logging(s, "", ("max-size", "4k")),
-        |s| logging(s, "json-file", ("tag", "x")),
-        |s| {
+        |spec| constrain(spec, "node.role != manager"),
+        |spec| constrain(spec, "node.role==x"),
+        |spec| constrain(spec, "node.rule==manager"),
+        |spec| container(spec).secrets.push(secret("../x")),
+        |spec| attach(spec, "host"),
+        |spec| published(spec, PortConfig { target_port: 80, mode: PublishMode::Host.into(), ..PortConfig::default() }),
+        |spec| logging(spec, "none", ("max-size", "4k")),
+        |spec| logging(spec, "", ("max-size", "4k")),
+        |spec| logging(spec, "json-file", ("tag", "x")),
+        |spec| {
             let port = PortConfig { target_port: 65_535, published_port: 65_535, ..PortConfig::default() };
-            published(s, PortConfig { mode: PublishMode::Host.into(), protocol: Protocol::Udp.into(), ..port });
+            published(spec, PortConfig { mode: PublishMode::Host.into(), protocol: Protocol::Udp.into(), ..port });
         },
-        |s| s.update = Some(UpdateConfig { parallelism: 0, max_failure_ratio: 1.0, ..UpdateConfig::default() }),
-        |s| container(s).hostname = "{{.Node.Hostname}}-{{.Task.Slot}}".into(),
+        |spec| spec.update = Some(UpdateConfig { parallelism: 0, max_failure_ratio: 1.0, ..UpdateConfig::default() }),
+        |spec| container(spec).hostname = "{{.Node.Hostname}}-{{.Task.Slot}}".into(),
     ];
     let w = world();
     for (number, change) in fine.iter().enumerate() {
@@ -230,12 +234,12 @@ fn unsupported_network_specs_are_refused() {
     let network = |change: Change| {
         let mut spec = NetworkSpec { annotations: annotations("n"), ..NetworkSpec::default() };
         change(&mut spec);
-        validate::network(&w.state, spec, NetworkId::new("n-id")).map(|_| ()).map_err(|e| e.to_string())
+        validate::network(&w.state, spec, NetworkId::new("n-id")).map(|_| ()).map_err(|error| error.to_string())
     };
-    assert_eq!(network(|s| (s.attachable, s.internal) = (true, true)), Ok(()));
+    assert_eq!(network(|spec| (spec.attachable, spec.internal) = (true, true)), Ok(()));
     let table: &[(&str, Change)] = &[
-        ("Internal: ", |s| (s.internal, s.ingress) = (true, true)),
-        ("Labels: ", |s| s.annotations.as_mut().unwrap().labels = map(&[("", "")])),
+        ("Internal: ", |spec| (spec.internal, spec.ingress) = (true, true)),
+        ("Labels: ", |spec| spec.annotations.as_mut().unwrap().labels = map(&[("", "")])),
     ];
     for (words, change) in table {
         let error = network(*change).expect_err(words);
@@ -258,7 +262,9 @@ fn a_subnet_that_a_node_has_addresses_in_is_refused_and_never_chosen() {
         let configs = vec![IpamConfig { subnet: subnet.into(), ..IpamConfig::default() }];
         let ipam = (!subnet.is_empty()).then(|| Ipam { configs, ..Ipam::default() });
         let spec = NetworkSpec { annotations: annotations("lan"), ipam, ..NetworkSpec::default() };
-        validate::network(&w.state, spec, NetworkId::new("n-id")).map(|n| n.subnet).map_err(|e| e.to_string())
+        validate::network(&w.state, spec, NetworkId::new("n-id"))
+            .map(|network| network.subnet)
+            .map_err(|error| error.to_string())
     };
     for (subnet, address) in [
         ("10.0.1.0/24", "10.0.1.7"),
@@ -280,7 +286,9 @@ fn a_subnet_that_a_node_has_addresses_in_is_refused_and_never_chosen() {
         let configs = subnets.iter().map(|subnet| IpamConfig { subnet: (*subnet).into(), ..IpamConfig::default() });
         let ipam = Some(Ipam { configs: configs.collect(), ..Ipam::default() });
         let spec = NetworkSpec { annotations: annotations("lan"), ipam, ipv6, ..NetworkSpec::default() };
-        validate::network(&w.state, spec, NetworkId::new("n-id")).map(|n| n.more_subnets).map_err(|e| e.to_string())
+        validate::network(&w.state, spec, NetworkId::new("n-id"))
+            .map(|network| network.more_subnets)
+            .map_err(|error| error.to_string())
     };
     assert_eq!(several(&["172.22.0.0/24", "172.23.0.0/24"], false), Ok(vec!["172.23.0.1/24".to_owned()]));
     for (subnets, ipv6, word) in [
@@ -316,7 +324,7 @@ fn names_of_nodes_secrets_and_configs() {
 fn a_machine_on_a_network_with_the_addresses_of_another_one_does_not_join() {
     let mut w = Stepper::new(1);
     w.create_network("a", "a", "10.0.7.0/24");
-    let joining = |w: &Stepper, subnet: &str| validate::joining(&w.state, &[subnet.to_owned()]);
+    let joining = |world: &Stepper, subnet: &str| validate::joining(&world.state, &[subnet.to_owned()]);
     assert_eq!(joining(&w, "192.168.1.0/24"), Ok(()));
     let refused = joining(&w, "10.0.0.0/16").unwrap_err().to_string();
     assert!(refused.contains("on 10.0.0.0/16, which overlaps with 10.0."), "{refused}");
@@ -332,8 +340,8 @@ fn an_unknown_label_is_refused_unless_the_service_has_or_had_it() {
     let mut w = world();
     w.create("web-id", spec("web", 1)).unwrap();
     let service = w.service("web-id").as_ref().clone();
-    let of_service: Change = |s| s.annotations.as_mut().unwrap().labels = map(&[("skep.rebalanc", "auto")]);
-    let of_container: Change = |s| container(s).labels = map(&[("skep.privilege", "true")]);
+    let of_service: Change = |spec| spec.annotations.as_mut().unwrap().labels = map(&[("skep.rebalanc", "auto")]);
+    let of_container: Change = |spec| container(spec).labels = map(&[("skep.privilege", "true")]);
     for (change, nearest) in [(&of_service, "skep.rebalance;"), (&of_container, "skep.privileged;")] {
         let update = |old: &Service| validate::service(&w.state, changed(change), Some(old)).map(drop);
         let refused = update(&service).unwrap_err().to_string();
@@ -347,10 +355,10 @@ fn an_unknown_label_is_refused_unless_the_service_has_or_had_it() {
 fn conditions_in_templates_and_foreign_braces_in_variables_are_accepted() {
     const CONDITION: &str = "{{if .Task.Slot}}a{{end}}";
     let table: &[Change] = &[
-        |s| container(s).env = vec!["T=Hello {{name}}".into()],
-        |s| container(s).env = vec![format!("A={CONDITION}")],
-        |s| container(s).hostname = CONDITION.into(),
-        |s| container(s).mounts = vec![mount(MountType::Volume, CONDITION, "/x")],
+        |spec| container(spec).env = vec!["T=Hello {{name}}".into()],
+        |spec| container(spec).env = vec![format!("A={CONDITION}")],
+        |spec| container(spec).hostname = CONDITION.into(),
+        |spec| container(spec).mounts = vec![mount(MountType::Volume, CONDITION, "/x")],
     ];
     let w = world();
     for change in table {

@@ -14,7 +14,7 @@ fn a_failed_task_is_replaced_in_its_slot_after_the_delay() {
     let victim = w.ready("web")[0].clone();
     w.fail(&victim.id);
     let plan = w.settle();
-    let next = w.tasks("web").into_iter().find(|t| t.slot == victim.slot && t.id != victim.id).unwrap();
+    let next = w.tasks("web").into_iter().find(|task| task.slot == victim.slot && task.id != victim.id).unwrap();
     assert_eq!((next.observed(), next.not_before_ns), (TaskState::Pending, w.now + 2 * SECOND));
     assert!(plan.next_wake.unwrap() <= next.not_before());
     assert_eq!(w.state.task(victim.id()).unwrap().desired_state(), TaskState::Shutdown);
@@ -82,7 +82,7 @@ fn restart_policies_end_where_they_say_and_history_is_bounded() {
         w.rest(200);
         let what = format!("{condition:?} {max_attempts} {history}");
         // Ids are numbers, and only tasks get new ones.
-        let newest = w.tasks("job").iter().filter_map(|t| t.id[1..].parse::<usize>().ok()).max().unwrap();
+        let newest = w.tasks("job").iter().filter_map(|task| task.id[1..].parse::<usize>().ok()).max().unwrap();
         assert!(started.map_or(newest > 8, |started| newest == started), "{what}: {newest} tasks");
         let count = w.tasks("job").len();
         assert!(count <= kept && count + 1 >= kept, "{what}: {count} tasks, not {kept}");
@@ -126,7 +126,7 @@ fn a_crash_loop_is_restarted_with_back_off() {
     let mut seen = BTreeSet::new();
     for _ in 0..100 {
         w.turn(100, 5);
-        seen.extend(w.tasks("job").into_iter().map(|t| t.id));
+        seen.extend(w.tasks("job").into_iter().map(|task| task.id));
     }
     // Three at once, then after 0.5, 1, 2 and 4 s; the last one is waiting.
     assert!((6..=8).contains(&seen.len()), "{} tasks in ten seconds", seen.len());

@@ -82,22 +82,25 @@ fn service_specs() {
         (spec("web", 1), "service web already exists"),
         (spec("x", 1_000_001), "at most 1000000 replicas are allowed"),
         (ServiceSpec { task: None, ..spec("x", 1) }, "a service needs a task template"),
-        (changed(|s| container(s).image.clear()), "an image reference without spaces is required"),
-        (changed(|s| container(s).env.push("=1".into())), "write NAME=VALUE"),
-        (changed(|s| container(s).mounts.push(Mount { target: "x".into(), ..Mount::default() })), "absolute path"),
+        (changed(|spec| container(spec).image.clear()), "an image reference without spaces is required"),
+        (changed(|spec| container(spec).env.push("=1".into())), "write NAME=VALUE"),
         (
-            changed(|s| {
-                container(s).mounts.push(Mount { target: "/".into(), source: "/a".into(), ..Mount::default() })
+            changed(|spec| container(spec).mounts.push(Mount { target: "x".into(), ..Mount::default() })),
+            "absolute path",
+        ),
+        (
+            changed(|spec| {
+                container(spec).mounts.push(Mount { target: "/".into(), source: "/a".into(), ..Mount::default() })
             }),
             "choose another path",
         ),
         (with_secret(spec("x", 1), "s"), "secret s not found"),
-        (changed(|s| attach(s, "no")), "network no not found"),
-        (changed(|s| attach(s, "ingress")), "can't be attached to the ingress network"),
-        (changed(|s| constrain(s, "zone")), "neither == nor !="),
+        (changed(|spec| attach(spec, "no")), "network no not found"),
+        (changed(|spec| attach(spec, "ingress")), "can't be attached to the ingress network"),
+        (changed(|spec| constrain(spec, "zone")), "neither == nor !="),
         (
-            changed(|s| {
-                task(s).resources = Some(ResourceRequirements {
+            changed(|spec| {
+                task(spec).resources = Some(ResourceRequirements {
                     limits: Some(Resources { memory_bytes: 1024, nano_cpus: 0 }),
                     ..ResourceRequirements::default()
                 })
@@ -139,10 +142,12 @@ fn service_specs() {
         let error = validate::service(&w.state, spec.clone(), None).unwrap_err().to_string();
         assert!(error.contains(words), "{error:?} does not say {words:?}");
     }
-    for fine in [tcp(8081), udp(8080), udp(2377), spec("a-b_c", 0), changed(|s| container(s).env.push("A".into()))] {
+    for fine in
+        [tcp(8081), udp(8080), udp(2377), spec("a-b_c", 0), changed(|spec| container(spec).env.push("A".into()))]
+    {
         validate::service(&w.state, fine, None).unwrap();
     }
-    let named = changed(|s| attach(s, "net"));
+    let named = changed(|spec| attach(spec, "net"));
     let accepted = validate::service(&w.state, named, None).unwrap();
     assert_eq!(accepted.task().networks[0].target, "net-id", "names become ids");
     let old = w.service("web");
@@ -159,7 +164,7 @@ fn service_specs() {
 }
 
 fn net(name: &str, config: Option<IpamConfig>) -> NetworkSpec {
-    let ipam = config.map(|c| Ipam { configs: vec![c], ..Ipam::default() });
+    let ipam = config.map(|config| Ipam { configs: vec![config], ..Ipam::default() });
     NetworkSpec { annotations: annotations(name), ipam, ..NetworkSpec::default() }
 }
 
@@ -203,8 +208,9 @@ fn networks_are_given_subnets_and_vnis_that_nobody_has() {
     let mut user = spec("web", 1);
     attach(&mut user, "b");
     w.create("web", user).unwrap();
-    let removal =
-        |w: &Stepper, id: &str| validate::network_removal(&w.state, &w.state.network(NetworkId::new(id)).unwrap());
+    let removal = |world: &Stepper, id: &str| {
+        validate::network_removal(&world.state, &world.state.network(NetworkId::new(id)).unwrap())
+    };
     assert!(removal(&w, "b").unwrap_err().to_string().contains("in use by service web"));
     assert_eq!(removal(&w, "big"), Ok(()));
     assert_eq!(removal(&w, "ingress-id"), Ok(()));
@@ -220,7 +226,7 @@ fn address_pools_can_be_exhausted() {
     w.must(vec![Action::put(cluster.clone())]);
     w.create_network("a", "a", "");
     w.create_network("b", "b", "");
-    let subnets: Vec<_> = w.state.networks().map(|n| n.subnet.clone()).collect();
+    let subnets: Vec<_> = w.state.networks().map(|network| network.subnet.clone()).collect();
     assert_eq!(subnets, ["10.0.1.0/24", "10.50.0.0/24", "10.0.0.0/24"]);
     let error = validate::network(&w.state, net("c", None), NetworkId::new("c")).unwrap_err();
     assert!(error.to_string().contains("no subnet is left"));
@@ -234,8 +240,11 @@ fn address_pools_can_be_exhausted() {
 #[test]
 fn secrets_and_configs() {
     let mut w = Stepper::new(1);
-    let data =
-        |n: usize| SecretSpec { annotations: annotations("key"), data: vec![1; n].into(), ..SecretSpec::default() };
+    let data = |size: usize| SecretSpec {
+        annotations: annotations("key"),
+        data: vec![1; size].into(),
+        ..SecretSpec::default()
+    };
     assert!(validate::secret(&w.state, data(500 * 1024 + 1)).is_err());
     assert!(validate::secret(&w.state, data(0)).is_err());
     let secret = Secret {
@@ -289,8 +298,8 @@ fn a_secret_with_other_data_replaces_the_former_one() {
     w.must(vec![Action::put(Secret { id: "first".into(), meta: None, spec: Some(data(1)) })]);
     w.create("web", with_secret(spec("web", 2), "key")).unwrap();
     w.rest(2);
-    let used = |w: &Stepper| {
-        let service = w.service("web");
+    let used = |world: &Stepper| {
+        let service = world.service("web");
         service.spec().task().container().secrets[0].secret_id.clone()
     };
     for (former, next) in [("first", "second"), ("second", "third")] {
@@ -304,10 +313,10 @@ fn a_secret_with_other_data_replaces_the_former_one() {
     assert!(w.state.secret(SecretId::new("first")).is_none(), "nobody can use it any more");
 
     // `docker stack deploy` changes the secret and then the service. One rollback undoes both.
-    let deploy = |w: &mut Stepper, spec| {
-        let service = w.service("web");
-        let next = validate::service(&w.state, spec, Some(&service)).unwrap().update(&service, "");
-        w.must(vec![Action::put(next)]);
+    let deploy = |world: &mut Stepper, spec| {
+        let service = world.service("web");
+        let next = validate::service(&world.state, spec, Some(&service)).unwrap().update(&service, "");
+        world.must(vec![Action::put(next)]);
     };
     for next in ["fourth", "fifth"] {
         w.rest(30);
@@ -346,8 +355,8 @@ fn a_secret_does_not_wait_for_tasks_that_are_stopping() {
 #[test]
 fn files_of_a_container_have_a_bound_together() {
     let mut w = Stepper::new(1);
-    let large = |n: usize| ConfigSpec {
-        annotations: annotations(&format!("c{n}")),
+    let large = |size: usize| ConfigSpec {
+        annotations: annotations(&format!("c{size}")),
         data: vec![1; 1000 * 1024].into(),
         ..Default::default()
     };
@@ -355,11 +364,11 @@ fn files_of_a_container_have_a_bound_together() {
         let spec = Some(validate::config(&w.state, large(n)).unwrap());
         w.must(vec![Action::put(Config { id: format!("c{n}-id"), meta: None, spec })]);
     }
-    let with = |n: usize| {
+    let with = |count: usize| {
         let mut user = spec("web", 1);
-        let configs = (0..n).map(|n| {
-            let file = FileTarget { name: format!("/c/{n}"), ..FileTarget::default() };
-            ConfigReference { config_name: format!("c{n}"), file: Some(file), ..ConfigReference::default() }
+        let configs = (0..count).map(|index| {
+            let file = FileTarget { name: format!("/c/{index}"), ..FileTarget::default() };
+            ConfigReference { config_name: format!("c{index}"), file: Some(file), ..ConfigReference::default() }
         });
         container(&mut user).configs = configs.collect();
         user
@@ -436,18 +445,18 @@ fn a_removed_network_goes_when_the_last_task_on_it_has_ended_and_its_name_is_fre
             .unwrap();
         let ready = w.ready("web-2");
         assert_eq!(ready.len() as u64, replicas);
-        assert!(ready.iter().all(|t| t.networks[0].network_id == "new"));
+        assert!(ready.iter().all(|task| task.networks[0].network_id == "new"));
     }
 }
 
 #[test]
 fn nodes_and_the_cluster() {
     let mut w = Stepper::new(2);
-    w.node("node0", |s| s.role = Role::Manager.into());
+    w.node("node0", |spec| spec.role = Role::Manager.into());
     let node = w.state.node(NodeId::new("node0")).unwrap();
     let demoted = NodeSpec { role: Role::Worker.into(), ..NodeSpec::default() };
     assert!(validate::node(&w.state, &node, demoted.clone()).unwrap_err().to_string().contains("last manager"));
-    w.node("node1", |s| s.role = Role::Manager.into());
+    w.node("node1", |spec| spec.role = Role::Manager.into());
     validate::node(&w.state, &node, demoted).unwrap();
     let cluster = |change: fn(&mut ClusterSpec)| {
         let mut spec = ClusterSpec::default();
@@ -455,9 +464,9 @@ fn nodes_and_the_cluster() {
         validate::cluster(&w.state.cluster().unwrap(), spec).is_ok()
     };
     assert!(cluster(|_| {}));
-    assert!(!cluster(|s| s.disconnected_timeout_ns = Some(i64::MAX)));
-    assert!(!cluster(|s| s.heartbeat_ns = 1));
-    assert!(!cluster(|s| s.certificate_expiry_ns = 1));
+    assert!(!cluster(|spec| spec.disconnected_timeout_ns = Some(i64::MAX)));
+    assert!(!cluster(|spec| spec.heartbeat_ns = 1));
+    assert!(!cluster(|spec| spec.certificate_expiry_ns = 1));
     let old = ClusterSpec { snapshot_interval: 10_000, ..ClusterSpec::default() };
     assert!(validate::cluster_warnings(&old, Some(&old)).is_empty());
     let new = ClusterSpec { snapshot_interval: 5, snapshots_kept: 2, ..ClusterSpec::default() };
@@ -472,12 +481,13 @@ fn ports_are_chosen_from_the_range_and_kept() {
     w.create("a", with_ports("a", auto())).unwrap();
     w.create("b", with_ports("b", auto())).unwrap();
     w.rest(2);
-    let published = |w: &Stepper, id| Vec::from_iter(w.service(id).endpoint().ports.iter().map(|p| p.published_port));
+    let published =
+        |world: &Stepper, id| Vec::from_iter(world.service(id).endpoint().ports.iter().map(|port| port.published_port));
     let (a, b) = (published(&w, "a"), published(&w, "b"));
     let all: BTreeSet<_> = a.iter().chain(&b).collect();
     assert_eq!(all.len(), 4);
-    assert!(all.iter().all(|p| (30_000..=32_767).contains(*p)));
-    w.update("a", |s| s.endpoint.as_mut().unwrap().ports.push(port(0, 82, Protocol::Udp, PublishMode::Ingress)));
+    assert!(all.iter().all(|port| (30_000..=32_767).contains(*port)));
+    w.update("a", |spec| spec.endpoint.as_mut().unwrap().ports.push(port(0, 82, Protocol::Udp, PublishMode::Ingress)));
     w.rest(2);
     assert_eq!(published(&w, "a")[..2], a);
 }
@@ -507,7 +517,7 @@ fn ports_that_the_cluster_needs_are_neither_published_nor_chosen() {
     ] {
         for mode in [PublishMode::Ingress, PublishMode::Host] {
             let spec = with_ports("x", vec![port(published, 80, protocol, mode)]);
-            let refused = validate::service(&w.state, spec, None).map(|_| ()).map_err(|e| e.to_string());
+            let refused = validate::service(&w.state, spec, None).map(|_| ()).map_err(|error| error.to_string());
             let expected = whom.map_or(Ok(()), |whom| {
                 let word = if protocol == Tcp { "tcp" } else { "udp" };
                 let why = format!("port {published}/{word} is reserved for {whom}\nHint: publish another port");
@@ -521,7 +531,7 @@ fn ports_that_the_cluster_needs_are_neither_published_nor_chosen() {
     w.create("auto", with_ports("auto", auto)).unwrap();
     w.rest(2);
     let service = w.service("auto");
-    let chosen: Vec<_> = service.endpoint().ports.iter().map(|p| p.published_port).collect();
+    let chosen: Vec<_> = service.endpoint().ports.iter().map(|port| port.published_port).collect();
     assert_eq!(chosen, [30_001, 30_000, 30_002, 30_002]);
 }
 
@@ -563,17 +573,18 @@ fn released_addresses_are_not_reused_at_once() {
     attach(&mut user, "net");
     w.create("web", user).unwrap();
     w.rest(2);
-    let used =
-        |w: &Stepper| -> BTreeSet<String> { w.ready("web").iter().map(|t| t.networks[0].address.clone()).collect() };
+    let used = |world: &Stepper| -> BTreeSet<String> {
+        world.ready("web").iter().map(|task| task.networks[0].address.clone()).collect()
+    };
     let first = used(&w);
     let service = w.service("web");
     let node = w.state.node(NodeId::new("node0")).unwrap();
     let virtual_ip = &service.endpoint().virtual_ips[0].address;
-    let balancer = &node.attachments.iter().find(|a| a.network_id == "net-id").unwrap().address;
+    let balancer = &node.attachments.iter().find(|attachment| attachment.network_id == "net-id").unwrap().address;
     // The first address is the gateway's.
     assert_eq!((virtual_ip.as_str(), balancer.as_str()), ("10.0.1.2", "10.0.1.5"));
     assert_eq!(first, ["10.0.1.3".to_owned(), "10.0.1.4".to_owned()].into());
-    w.update("web", |s| task(s).force_update += 1);
+    w.update("web", |spec| task(spec).force_update += 1);
     w.rest(40);
     assert!(first.is_disjoint(&used(&w)), "{first:?} {:?}", used(&w));
 }
@@ -637,7 +648,7 @@ fn a_node_is_told_what_it_needs_and_no_more() {
         _ => None,
     });
     assert_eq!(
-        web.map(|s| (s.ports[0].published_port, s.aliases.as_slice())),
+        web.map(|service| (service.ports[0].published_port, service.aliases.as_slice())),
         Some((80, &["web-alias".to_owned()][..]))
     );
     let endpoint = net.iter().find_map(|item| match &item.kind {
@@ -676,5 +687,5 @@ fn a_change_is_sent_as_the_difference() {
     w.rest(3);
     let change = follow(&mut part, &before, &w.state);
     let network = NetworkChange::decode(change.networks[0].clone()).unwrap();
-    assert!(network.remove.iter().any(|k| k.kind() == AssignmentKind::Service && k.id == "web"));
+    assert!(network.remove.iter().any(|key| key.kind() == AssignmentKind::Service && key.id == "web"));
 }

@@ -53,11 +53,11 @@ fn more_nodes_than_a_subnet_has_get_addresses_and_only_the_peers_that_they_need(
 #[test]
 fn a_large_service_waits_for_the_reports_about_earlier_ones() {
     let mut w = Stepper::new(12);
-    let round = |w: &mut Stepper| {
-        let plan = w.plan();
-        w.apply(plan.actions, true);
+    let round = |world: &mut Stepper| {
+        let plan = world.plan();
+        world.apply(plan.actions, true);
     };
-    (0..3).for_each(|n| w.create(&format!("large{n}"), spec(&format!("large{n}"), 3400)).unwrap());
+    (0..3).for_each(|number| w.create(&format!("large{number}"), spec(&format!("large{number}"), 3400)).unwrap());
     round(&mut w);
     w.create("later", spec("later", 21)).unwrap();
     w.create("small", spec("small", 20)).unwrap();

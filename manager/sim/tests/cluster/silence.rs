@@ -67,7 +67,7 @@ fn a_new_leader_goes_on_with_the_timeout_of_a_disconnected_node() {
     ] {
         let mut w = world(2);
         w.cut_off("node0", PortAnswer::Refused);
-        let pass = |w: &mut Stepper, seconds| (0..seconds).for_each(|_| w.turn(1000, 5));
+        let pass = |world: &mut Stepper, seconds| (0..seconds).for_each(|_| world.turn(1000, 5));
         pass(&mut w, 40);
         w.elect();
         w.cut_off("node0", answer);
@@ -113,7 +113,7 @@ fn a_successor_waits_until_the_task_that_has_its_volume_has_ended() {
     let old = w.ready("db")[0].clone();
     w.cut_off(&old.node_id, PortAnswer::None);
     w.rest(10);
-    w.update("db", |s| container(s).image = "image:2".into());
+    w.update("db", |spec| container(spec).image = "image:2".into());
     // Longer than a task may take to stop.
     for _ in 0..100 {
         w.turn(1000, 5);
@@ -137,19 +137,19 @@ fn a_task_stays_when_constraints_exclude_the_node_of_its_volume() {
     let mut w = world(3);
     w.start("db", database());
     let home = w.ready("db")[0].node_id.clone();
-    w.update("db", |s| constrain(s, &format!("node.id != {home}")));
+    w.update("db", |spec| constrain(spec, &format!("node.id != {home}")));
     w.rest(20);
     let why = skep_plan::progress::of(&w.state, &w.service("db")).unplaced[0].error.clone();
     assert_eq!(w.ready("db")[0].node_id, home);
     assert!(why.contains(&format!("its volumes are on node host-{home}")) && why.contains("another volume"), "{why}");
     // Follows the advice in the message.
-    w.update("db", |s| container(s).mounts[0].source = "new".into());
+    w.update("db", |spec| container(spec).mounts[0].source = "new".into());
     w.rest(20);
     let elsewhere = w.ready("db")[0].node_id.clone();
     assert_ne!(elsewhere, home);
     // The old volume is where it was.
-    w.update("db", |s| {
-        let task = s.task.as_mut().unwrap();
+    w.update("db", |spec| {
+        let task = spec.task.as_mut().unwrap();
         task.placement = None;
         task.container.as_mut().unwrap().mounts[0].source = "data".into();
     });

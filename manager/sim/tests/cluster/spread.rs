@@ -11,7 +11,7 @@ fn web(replicas: u64) -> ServiceSpec {
 /// Tasks in service of a service by node, also those of nodes that have none.
 fn spread(w: &Stepper, service: &str) -> Vec<usize> {
     let ready = w.ready(service);
-    w.state.nodes().map(|n| ready.iter().filter(|t| t.node_id == n.id).count()).collect()
+    w.state.nodes().map(|node| ready.iter().filter(|task| task.node_id == node.id).count()).collect()
 }
 
 #[test]
@@ -25,11 +25,11 @@ fn a_start_first_update_keeps_a_service_spread() {
         wanted.update = Some(UpdateConfig { parallelism, order, delay_ns, ..UpdateConfig::default() });
         w.start("web", wanted);
         for update in 1..=6 {
-            w.update("web", |s| {
-                container(s).image = format!("image:2.{update}");
+            w.update("web", |spec| {
+                container(spec).image = format!("image:2.{update}");
             });
             w.turn(500, 5);
-            let is_updating = |w: &Stepper| w.service("web").update_status().state() == UpdateState::Updating;
+            let is_updating = |world: &Stepper| world.service("web").update_status().state() == UpdateState::Updating;
             assert!(is_updating(&w));
             for _ in 0..60 {
                 if is_updating(&w) {
@@ -47,11 +47,12 @@ fn a_start_first_update_keeps_a_service_spread() {
 #[test]
 fn a_lost_node_gets_tasks_again_and_one_on_which_a_service_fails_is_avoided_with_a_reason() {
     let mut w = Stepper::new(3);
-    let scale = |w: &mut Stepper, replicas| {
-        w.update("web", |s| s.mode = Some(service_spec::Mode::Replicated(Replicated { replicas })));
-        w.settle();
+    let scale = |world: &mut Stepper, replicas| {
+        world.update("web", |spec| spec.mode = Some(service_spec::Mode::Replicated(Replicated { replicas })));
+        world.settle();
     };
-    let on_first = |w: &Stepper| w.ready("web").into_iter().filter(|t| t.node_id == "node0").collect::<Vec<_>>();
+    let on_first =
+        |world: &Stepper| world.ready("web").into_iter().filter(|task| task.node_id == "node0").collect::<Vec<_>>();
     w.start("web", web(15));
     // Its tasks are replaced, and reported as failed when it is back.
     let lost = on_first(&w);
@@ -74,7 +75,7 @@ fn a_lost_node_gets_tasks_again_and_one_on_which_a_service_fails_is_avoided_with
     w.rest(14);
     assert_eq!(on_first(&w).len(), 0);
     scale(&mut w, 25);
-    let new = w.tasks("web").into_iter().find(|t| t.observed() == TaskState::Assigned).unwrap();
+    let new = w.tasks("web").into_iter().find(|task| task.observed() == TaskState::Assigned).unwrap();
     assert_eq!(
         new.status.unwrap().message,
         "scheduler assigned task to node; avoided host-node0: 5 or more tasks of the service failed there within 5 minutes"

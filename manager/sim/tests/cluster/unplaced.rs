@@ -53,9 +53,9 @@ fn run_update(w: &mut Stepper) -> usize {
 #[test]
 fn four_replicas_on_three_places_are_updated() {
     let limits: [(&str, Change); 3] = [
-        ("max replicas", |s| task(s).placement = Some(Placement { max_replicas: 1, ..Placement::default() })),
-        ("host-mode port", |s| s.endpoint = published(9000, PublishMode::Host)),
-        ("insufficient resources", |s| reserve(s, 6)),
+        ("max replicas", |spec| task(spec).placement = Some(Placement { max_replicas: 1, ..Placement::default() })),
+        ("host-mode port", |spec| spec.endpoint = published(9000, PublishMode::Host)),
+        ("insufficient resources", |spec| reserve(spec, 6)),
     ];
     for (reason, limit) in limits {
         for (replicas, order, parallelism) in [(4, StopFirst, 1), (4, StartFirst, 1), (9, StopFirst, 2)] {
@@ -109,11 +109,11 @@ fn a_task_that_stops_counts_for_the_limit_of_its_node() {
 #[test]
 fn a_specification_without_any_node_stops_no_task() {
     let mistakes: [(&str, Change); 3] = [
-        ("insufficient resources", |s| reserve(s, 9)),
-        ("constraints", |s| constrain(s, "node.labels.zone==typo")),
-        ("unsupported platform", |s| {
+        ("insufficient resources", |spec| reserve(spec, 9)),
+        ("constraints", |spec| constrain(spec, "node.labels.zone==typo")),
+        ("unsupported platform", |spec| {
             let platforms = vec![Platform { architecture: "s390x".into(), os: "linux".into() }];
-            task(s).placement = Some(Placement { platforms, ..Placement::default() });
+            task(spec).placement = Some(Placement { platforms, ..Placement::default() });
         }),
     ];
     for (reason, mistake) in mistakes {
@@ -129,7 +129,7 @@ fn a_specification_without_any_node_stops_no_task() {
             let named = unplaced(&w);
             assert_eq!(named.len() as u64, replicas, "{what}");
             assert!(named[0].starts_with("web.1: not updated") && named[0].contains(reason), "{what}: {named:?}");
-            w.update("web", |s| *s = wanted);
+            w.update("web", |spec| *spec = wanted);
             w.rest(3);
             assert_eq!(w.ready("web"), before, "{what}");
             assert!(progress::of(&w.state, &w.service("web")).converged, "{what}");
@@ -148,9 +148,9 @@ fn only_as_many_tasks_stop_as_have_room_for_a_successor() {
         reserve(&mut other, 5);
         w.start("other", other);
         w.add_node("node3");
-        w.update("web", |s| {
-            new_image(s);
-            reserve(s, 6);
+        w.update("web", |spec| {
+            new_image(spec);
+            reserve(spec, 6);
         });
         assert_eq!(run_update(&mut w), 2, "parallelism {parallelism}");
         assert_eq!((w.ready("web").len(), updated(&w), unplaced(&w).len(), state(&w)), (3, 1, 2, Paused));
@@ -176,19 +176,20 @@ fn waiting_tasks_of_another_service_do_not_get_the_room_of_an_update() {
 #[test]
 fn one_node_does_not_block_the_update_of_a_global_service() {
     type Event = fn(&mut Stepper);
-    let fill: Event = |w| {
+    let fill: Event = |world| {
         let mut other = spec("other", 1);
         reserve(&mut other, 5);
         constrain(&mut other, "node.id==node0");
-        w.start("other", other);
+        world.start("other", other);
     };
-    let pause: Event = |w| w.node("node0", |node| node.availability = Availability::Pause.into());
-    let resume: Event = |w| w.node("node0", |node| node.availability = Availability::Active.into());
-    let (fail, repair): (Event, Event) = (|w| w.set_connected("node0", false), |w| w.set_connected("node0", true));
+    let pause: Event = |world| world.node("node0", |node| node.availability = Availability::Pause.into());
+    let resume: Event = |world| world.node("node0", |node| node.availability = Availability::Active.into());
+    let (fail, repair): (Event, Event) =
+        (|world| world.set_connected("node0", false), |world| world.set_connected("node0", true));
     // What the service reserves at first, the fault and its repair; the number of ready tasks, and the reason.
     let table: [(i64, Event, Event, usize, &str); 4] = [
-        (4, fill, |w| w.remove("other"), 2, "insufficient resources"),
-        (1, fill, |w| w.remove("other"), 3, "not updated:"),
+        (4, fill, |world| world.remove("other"), 2, "insufficient resources"),
+        (1, fill, |world| world.remove("other"), 3, "not updated:"),
         (1, pause, resume, 3, "not available for new tasks"),
         (1, fail, repair, 2, "down"),
     ];
@@ -204,9 +205,9 @@ fn one_node_does_not_block_the_update_of_a_global_service() {
             fault(&mut w);
         }
         // The update reaches a node that has just failed before the managers know that.
-        w.update("web", |s| {
-            new_image(s);
-            reserve(s, 4);
+        w.update("web", |spec| {
+            new_image(spec);
+            reserve(spec, 4);
         });
         run_update(&mut w);
         assert_eq!((updated(&w), w.ready("web").len()), (2, ready), "{reason}");
@@ -254,7 +255,7 @@ fn a_new_constraint_moves_tasks_one_at_a_time_and_a_lost_label_stops_them() {
     let mut changed = w.service("web").spec().clone();
     constrain(&mut changed, "node.labels.zone==a");
     assert_eq!(skep_domain::services::target::tasks_to_replace(&w.state, &w.service("web"), &changed), 2);
-    w.update("web", |s| *s = changed);
+    w.update("web", |spec| *spec = changed);
     assert!(!progress::of(&w.state, &w.service("web")).converged);
     assert_eq!((run_update(&mut w), state(&w)), (2, Completed));
     assert!(w.ready("web").iter().all(|task| task.node_id == "node0"));

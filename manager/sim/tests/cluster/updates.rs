@@ -9,7 +9,7 @@ fn updated(replicas: u64, config: UpdateConfig) -> Stepper {
     let mut wanted = web(replicas);
     wanted.update = Some(config);
     w.start("web", wanted);
-    w.update("web", |s| container(s).image = "image:2".into());
+    w.update("web", |spec| container(spec).image = "image:2".into());
     w
 }
 
@@ -19,7 +19,7 @@ fn state(w: &Stepper) -> UpdateState {
 
 fn new_ones(w: &Stepper) -> usize {
     let version = w.service("web").spec_version;
-    w.ready("web").iter().filter(|t| t.spec_version == version).count()
+    w.ready("web").iter().filter(|task| task.spec_version == version).count()
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn a_rolling_update_stops_one_task_at_a_time() {
             let alive = w
                 .tasks("web")
                 .iter()
-                .filter(|t| t.slot == slot && !t.is_prepared() && !t.observed().is_terminal())
+                .filter(|task| task.slot == slot && !task.is_prepared() && !task.observed().is_terminal())
                 .count();
             assert!(alive <= 1, "the next task of slot {slot} waits for the end of the last one");
         }
@@ -71,7 +71,7 @@ fn a_failing_update_pauses_and_leaves_the_rest_alone() {
     let mut w = world(3);
     w.start("web", web(3));
     w.image_faults.insert("image:2".into(), ImageFault::Failing);
-    w.update("web", |s| container(s).image = "image:2".into());
+    w.update("web", |spec| container(spec).image = "image:2".into());
     w.rest(40);
     assert_eq!(state(&w), UpdateState::Paused);
     assert_eq!(w.ready("web").len(), 2);
@@ -85,8 +85,11 @@ fn a_failing_update_pauses_and_leaves_the_rest_alone() {
 
 #[test]
 fn a_change_during_an_update_does_not_make_its_rollback_spread_the_failed_version() {
-    let changes: [fn(&mut ServiceSpec); 3] =
-        [|s| scale(s, 5), |s| s.annotations.get_or_insert_default().labels = fixtures::map(&[("a", "b")]), |_| {}];
+    let changes: [fn(&mut ServiceSpec); 3] = [
+        |spec| scale(spec, 5),
+        |spec| spec.annotations.get_or_insert_default().labels = fixtures::map(&[("a", "b")]),
+        |_| {},
+    ];
     for change in changes {
         let failure_action = FailureAction::Rollback.into();
         let mut w = updated(4, UpdateConfig { parallelism: 1, failure_action, ..UpdateConfig::default() });
@@ -129,7 +132,7 @@ fn an_update_that_cannot_come_up_ends_in_one_result() {
         });
         w.start("web", wanted);
         w.image_faults.insert("image:2".into(), if unhealthy { ImageFault::Unhealthy } else { ImageFault::Failing });
-        w.update("web", |s| container(s).image = "image:2".into());
+        w.update("web", |spec| container(spec).image = "image:2".into());
         w.rest(50);
         let what = format!("{action:?} {ratio} {order:?} {history} {unhealthy}");
         assert_eq!((state(&w), w.ready("web").len()), (expected, ready), "{what}");
@@ -150,7 +153,7 @@ fn a_new_task_that_ends_within_the_monitoring_period_has_failed() {
         let condition = RestartCondition::None.into();
         task(&mut wanted).restart = Some(RestartPolicy { condition, ..RestartPolicy::default() });
         w.start("web", wanted);
-        w.update("web", |s| container(s).image = "image:2".into());
+        w.update("web", |spec| container(spec).image = "image:2".into());
         w.rest(turns);
         assert_eq!(new_ones(&w), 1);
         let task = w.ready("web")[0].id.clone();
@@ -172,7 +175,7 @@ fn start_first_with_room_for_one_task_only_stops_the_old_one() {
         let order = UpdateOrder::StartFirst.into();
         wanted.update = Some(UpdateConfig { parallelism: 1, order, ..UpdateConfig::default() });
         w.start("web", wanted);
-        w.update("web", |s| container(s).image = "image:2".into());
+        w.update("web", |spec| container(spec).image = "image:2".into());
         for _ in 0..60 {
             w.turn(500, 5);
             assert!(nodes == replicas as usize || w.ready("web").len() >= replicas as usize, "there is a free node");
@@ -192,13 +195,13 @@ fn a_failing_update_is_rolled_back() {
     let mut wanted = web(3);
     wanted.update = Some(UpdateConfig { parallelism: 1, failure_action, ..UpdateConfig::default() });
     w.start("web", wanted);
-    let before: BTreeSet<_> = w.ready("web").into_iter().map(|t| t.id).collect();
+    let before: BTreeSet<_> = w.ready("web").into_iter().map(|task| task.id).collect();
     w.image_faults.insert("image:2".into(), ImageFault::Failing);
-    w.update("web", |s| container(s).image = "image:2".into());
+    w.update("web", |spec| container(spec).image = "image:2".into());
     w.rest(60);
     assert_eq!(state(&w), UpdateState::RollbackCompleted);
     assert_eq!(w.ready("web").len(), 3);
-    let after: BTreeSet<_> = w.ready("web").into_iter().map(|t| t.id).collect();
+    let after: BTreeSet<_> = w.ready("web").into_iter().map(|task| task.id).collect();
     assert_eq!(before.intersection(&after).count(), 2, "what was never updated is not touched by the way back");
 }
 
@@ -206,18 +209,18 @@ fn a_failing_update_is_rolled_back() {
 fn only_what_a_container_sees_makes_new_tasks() {
     let mut w = world(3);
     w.start("web", web(2));
-    let before: BTreeSet<_> = w.ready("web").into_iter().map(|t| t.id).collect();
-    w.update("web", |s| {
-        let task = s.task.as_mut().unwrap();
+    let before: BTreeSet<_> = w.ready("web").into_iter().map(|task| task.id).collect();
+    w.update("web", |spec| {
+        let task = spec.task.as_mut().unwrap();
         task.restart = Some(RestartPolicy { max_attempts: 3, ..RestartPolicy::default() });
         task.placement = Some(Placement { constraints: vec!["node.role == worker".into()], ..Placement::default() });
     });
     w.rest(5);
-    let after: BTreeSet<_> = w.ready("web").into_iter().map(|t| t.id).collect();
+    let after: BTreeSet<_> = w.ready("web").into_iter().map(|task| task.id).collect();
     assert_eq!(before, after);
-    w.update("web", |s| task(s).force_update += 1);
+    w.update("web", |spec| task(spec).force_update += 1);
     w.rest(30);
-    let after: BTreeSet<_> = w.ready("web").into_iter().map(|t| t.id).collect();
+    let after: BTreeSet<_> = w.ready("web").into_iter().map(|task| task.id).collect();
     assert!(before.is_disjoint(&after));
 }
 
@@ -227,7 +230,7 @@ fn a_global_service_is_updated_too() {
     let mut wanted = spec("web", 1);
     wanted.mode = Some(service_spec::Mode::Global(Global {}));
     w.start("web", wanted);
-    w.update("web", |s| container(s).image = "image:2".into());
+    w.update("web", |spec| container(spec).image = "image:2".into());
     assert_eq!(skep_plan::progress::of(&w.state, &w.service("web")).wanted, 3, "also the nodes that are to come");
     w.rest(30);
     assert_eq!((new_ones(&w), state(&w)), (3, UpdateState::Completed));

@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     fn nodes(numbers: &[u32]) -> Vec<OwnedNodeId> {
-        numbers.iter().map(|n| format!("n{n}").as_str().into()).collect()
+        numbers.iter().map(|number| format!("n{number}").as_str().into()).collect()
     }
 
     fn join(chains: &mut Chains, now: Instant, node: u32, holders: &[u32], failed: &[u32]) -> u32 {
@@ -207,9 +207,9 @@ mod tests {
         for n in 1..=MAX_LENGTH {
             assert_eq!(join(chains, now, n, &[0], &[]), n - 1);
         }
-        assert_eq!([100, 101, 5].map(|n| join(chains, now, n, &[0], &[])), [0, 100, 4]);
+        assert_eq!([100, 101, 5].map(|number| join(chains, now, number, &[0], &[])), [0, 100, 4]);
         assert_eq!(join(chains, now, 5, &[0], &[4]), 0, "n64 waits for n5");
-        (0..200).for_each(|n| chains.end(&nodes(&[n])[0]));
+        (0..200).for_each(|number| chains.end(&nodes(&[number])[0]));
         assert!(chains.receivers.is_empty() && chains.followers.is_empty());
     }
 
@@ -221,7 +221,7 @@ mod tests {
         }
         chains.miss(&nodes(&[3])[0]);
         assert_eq!(join(chains, now, 3, &[0], &[]), 2, "it does not have the image yet");
-        assert_eq!([4, 2, 6, 3, 5].map(|n| join(chains, now, n, &[0], &[n - 1])), [0, 4, 2, 6, 3]);
+        assert_eq!([4, 2, 6, 3, 5].map(|number| join(chains, now, number, &[0], &[number - 1])), [0, 4, 2, 6, 3]);
         chains.end(&nodes(&[6])[0]);
         assert_eq!(join(chains, now, 6, &[0], &[]), 1, "n5 waits for n6");
         assert_eq!(join(chains, now, 5, &[0], &[1, 3, 4]), 0);
@@ -230,8 +230,9 @@ mod tests {
     #[test]
     fn a_slow_node_goes_to_the_end_of_its_chain() {
         let (chains, start) = (&mut Chains::default(), Instant::now());
-        let sources =
-            |chains: &mut Chains, now, holders: &[u32]| [3, 2, 4, 1].map(|n| join(chains, now, n, holders, &[]));
+        let sources = |chains: &mut Chains, now, holders: &[u32]| {
+            [3, 2, 4, 1].map(|number| join(chains, now, number, holders, &[]))
+        };
         for n in 1..=4 {
             join(chains, start, n, &[0], &[]);
         }

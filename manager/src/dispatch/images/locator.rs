@@ -241,8 +241,10 @@ mod tests {
     fn an_image_without_a_registry_is_not_found_only_after_all_nodes_have_answered() {
         let (mut locator, start) = (ImageLocator::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
-        let wait =
-            |nodes: &[&str], ask| LocatorReply::AwaitNodes { nodes: nodes.iter().map(|n| (*n).into()).collect(), ask };
+        let wait = |nodes: &[&str], ask| LocatorReply::AwaitNodes {
+            nodes: nodes.iter().map(|node| (*node).into()).collect(),
+            ask,
+        };
         let ready = || [A, B, C].into_iter();
         let locate = |locator: &mut ImageLocator, seconds| locator.locate_elsewhere(at(seconds), "x", A, &[], ready());
         assert_eq!(locate(&mut locator, 0), wait(&["b", "c"], true));

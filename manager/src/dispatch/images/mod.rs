@@ -104,7 +104,8 @@ impl Images {
             return Ok(None);
         }
         let leader = leadership.leader.ok_or_else(|| Status::unavailable("the managers are electing a leader"))?;
-        let channel = self.control.leader.to(&leader.address).map_err(|e| Status::unavailable(e.to_string()))?;
+        let channel =
+            self.control.leader.to(&leader.address).map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Some(PeersClient::new(channel)))
     }
 
@@ -113,7 +114,8 @@ impl Images {
         let (now, digest, node) = (Instant::now(), &request.digest, request.node_id());
         let failed: Vec<OwnedNodeId> = request.failed_node_ids.iter().map(|id| id.as_str().into()).collect();
         let answer = if request.not_in_registry {
-            let is_ready = |node: &&Arc<Node>| node.status.as_ref().is_some_and(|s| s.state() == NodeState::Ready);
+            let is_ready =
+                |node: &&Arc<Node>| node.status.as_ref().is_some_and(|status| status.state() == NodeState::Ready);
             let ready = state.nodes().filter(is_ready).map(|node| node.id());
             self.locator.lock().locate_elsewhere(now, digest, node, &failed, ready)
         } else {

@@ -50,7 +50,7 @@ impl Error {
 
 /// Refuses a name for a new stack that is not valid.
 pub(super) fn check_name(name: &str) -> Result<(), Error> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let is_allowed = |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
     if name.len() > MAX_NAME || !name.starts_with(char::is_alphanumeric) || !name.chars().all(is_allowed) {
         let hint = format!("use at most {MAX_NAME} letters, digits, \"-\", \"_\" and \".\"");
         return Err(Error::refused(format!("invalid stack name: {name:?}"), hint));

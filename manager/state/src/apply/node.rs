@@ -20,10 +20,10 @@ impl State {
         if let Some(description) = &wanted.description {
             new.description = Some(description.clone());
         }
-        new.attachments.retain(|a| !wanted.detach_network_ids.contains(&a.network_id));
+        new.attachments.retain(|attachment| !wanted.detach_network_ids.contains(&attachment.network_id));
         for attachment in &wanted.attachments {
             // A node has one address on a network.
-            new.attachments.retain(|a| a.network_id != attachment.network_id);
+            new.attachments.retain(|other| other.network_id != attachment.network_id);
             new.attachments.push(attachment.clone());
         }
         new.attachments.sort_by(|a, b| a.network_id.cmp(&b.network_id));

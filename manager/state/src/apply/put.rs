@@ -92,7 +92,7 @@ impl State {
             let message = "it is the last manager: promote another node first".to_owned();
             return Err(in_use(ObjectKind::Node, &node.id, message));
         }
-        let meta = with_spec(now, meta, old.as_ref().is_some_and(|o| o.spec == node.spec));
+        let meta = with_spec(now, meta, old.as_ref().is_some_and(|old| old.spec == node.spec));
         let new = Arc::new(Node { meta, ..node.clone() });
         self.insert_node(Arc::clone(&new));
         Ok(change(ObjectKind::Node, &node.id, old.map(Value::Node), Value::Node(new)))
@@ -117,7 +117,7 @@ impl State {
             }
         }
         self.check_addresses(KIND, &service.id, service_addresses(service), &Owner::Service(id.clone()))?;
-        let meta = with_spec(now, meta, old.as_ref().is_some_and(|o| o.spec == service.spec));
+        let meta = with_spec(now, meta, old.as_ref().is_some_and(|old| old.spec == service.spec));
         let mut new = Service { meta, ..service.clone() };
         // A step of autoscaling changes the specification within its revision.
         let same_revision =
@@ -125,7 +125,7 @@ impl State {
         new.revision_ns = same_revision.map_or(now.at.as_ns(), |old| old.revision_ns);
         let same_task = old.as_ref().filter(|old| old.spec().task() == task);
         (new.spec_version, new.spec_ns) =
-            same_task.map_or((now.index, now.at.as_ns()), |o| (o.spec_version, o.spec_ns));
+            same_task.map_or((now.index, now.at.as_ns()), |old| (old.spec_version, old.spec_ns));
         let former =
             old.as_ref().map(|old| old.spec().task().placement()).filter(|placement| *placement != task.placement());
         if let Some(former) = former.filter(|_| !new.is_job() && !new.is_global()) {
@@ -148,7 +148,7 @@ impl State {
     fn check_ports(&self, service: &Service) -> Result<(), Refusal> {
         for port in ingress_ports(service) {
             if let Some(other) = self.port_owner(port).filter(|other| *other != service.id()) {
-                let (number, name) = (port.number, self.services.get(other).map_or("", |s| s.name()));
+                let (number, name) = (port.number, self.services.get(other).map_or("", |service| service.name()));
                 let text = format!("port {number} is already in use by service '{name}' ({other}) as an ingress port");
                 return Err(in_use(ObjectKind::Service, &service.id, Hinted::new(text, "publish another port")));
             }
@@ -204,7 +204,7 @@ impl State {
             refuse(RefusalReason::NotFound, ObjectKind::Service, id.as_str(), message)
         };
         for network in task.networks.iter().filter(|network| network.target != HOST_NETWORK) {
-            if self.networks.get(network.target()).is_none_or(|n| n.removing) {
+            if self.networks.get(network.target()).is_none_or(|network| network.removing) {
                 return Err(missing(ObjectKind::Network, &network.target));
             }
         }
@@ -275,7 +275,7 @@ impl State {
         if !network.removing {
             check_name(KIND, &self.index.network_names, network.name(), network.id())?;
         }
-        for other in self.networks.values().filter(|n| n.id != network.id) {
+        for other in self.networks.values().filter(|other| other.id != network.id) {
             let overlap = subnets_of(network).any(|own| subnets_of(other).any(|other| own.overlaps(&other)));
             if overlap || (network.vni != 0 && network.vni == other.vni) {
                 let message = format!(
@@ -284,7 +284,7 @@ impl State {
                 );
                 return Err(in_use(KIND, &network.id, message));
             }
-            let ingress = |n: &Network| !n.removing && n.spec().ingress;
+            let ingress = |network: &Network| !network.removing && network.spec().ingress;
             if ingress(network) && ingress(other) {
                 let message = format!("there is an ingress network already ({}); remove it first", other.id);
                 return Err(refuse(RefusalReason::Exists, KIND, &network.id, message));
@@ -369,7 +369,7 @@ fn check_name<T>(kind: ObjectKind, names: &Names<T>, name: &str, id: &Id<T>) -> 
 
 /// Sets the version for clients, unless the specification is unchanged.
 fn with_spec(now: CommandContext, meta: Option<Meta>, same: bool) -> Option<Meta> {
-    if same { meta } else { meta.map(|m| Meta { spec_index: now.index, ..m }) }
+    if same { meta } else { meta.map(|meta| Meta { spec_index: now.index, ..meta }) }
 }
 
 pub(super) fn change(kind: ObjectKind, id: &str, old: Option<Value>, new: Value) -> Change {

@@ -24,12 +24,12 @@ impl State {
         let (kind, id) = (reference.kind(), reference.id.as_str());
         let found = match kind {
             ObjectKind::Cluster => return Err(invalid(kind, id, "the cluster itself can't be removed")),
-            ObjectKind::Node => self.node(Id::new(id)).map(|o| (o.meta, Value::Node(o))),
-            ObjectKind::Service => self.service(Id::new(id)).map(|o| (o.meta, Value::Service(o))),
-            ObjectKind::Task => self.task(Id::new(id)).map(|o| (o.meta, Value::Task(o))),
-            ObjectKind::Network => self.network(Id::new(id)).map(|o| (o.meta, Value::Network(o))),
-            ObjectKind::Secret => self.secret(Id::new(id)).map(|o| (o.meta, Value::Secret(o))),
-            ObjectKind::Config => self.config(Id::new(id)).map(|o| (o.meta, Value::Config(o))),
+            ObjectKind::Node => self.node(Id::new(id)).map(|node| (node.meta, Value::Node(node))),
+            ObjectKind::Service => self.service(Id::new(id)).map(|service| (service.meta, Value::Service(service))),
+            ObjectKind::Task => self.task(Id::new(id)).map(|task| (task.meta, Value::Task(task))),
+            ObjectKind::Network => self.network(Id::new(id)).map(|network| (network.meta, Value::Network(network))),
+            ObjectKind::Secret => self.secret(Id::new(id)).map(|secret| (secret.meta, Value::Secret(secret))),
+            ObjectKind::Config => self.config(Id::new(id)).map(|config| (config.meta, Value::Config(config))),
             ObjectKind::Stack
             | ObjectKind::StackRevision
             | ObjectKind::Volume
@@ -45,7 +45,7 @@ impl State {
             | ObjectKind::ServiceFailures => self.record(kind, id),
         };
         let (meta, old) = found.ok_or_else(|| not_found(kind, id))?;
-        let version = meta.map_or(0, |m: Meta| m.version);
+        let version = meta.map_or(0, |meta: Meta| meta.version);
         if reference.version != 0 && reference.version != version {
             let message = format!("{} {id} has changed meanwhile; read it again and repeat the removal", kind.word());
             return Err(refuse(RefusalReason::StaleVersion, kind, id, message));
@@ -103,14 +103,14 @@ impl State {
             },
             ObjectKind::Service => {
                 let mut tasks = self.tasks_of_service(ServiceId::new(id));
-                match tasks.find(|t| t.desired_state() <= TaskState::Running && !t.observed().is_terminal()) {
+                match tasks.find(|task| task.desired_state() <= TaskState::Running && !task.observed().is_terminal()) {
                     Some(task) => Err(in_use(kind, id, format!("task {} of service {id} is still wanted", task.id))),
                     None => Ok(()),
                 }
             }
             ObjectKind::Network => {
                 self.check_no_service(kind, id, UsePeriod::WhileRunning, |spec| {
-                    spec.networks.iter().any(|n| n.target == id)
+                    spec.networks.iter().any(|network| network.target == id)
                 })?;
                 match self.addresses_of(NetworkId::new(id)).find(|(_, owner)| !matches!(owner, Owner::Node(_))) {
                     Some((_, owner)) => {
@@ -120,10 +120,16 @@ impl State {
                 }
             }
             ObjectKind::Secret => self.check_no_service(kind, id, UsePeriod::ToStart, |spec| {
-                spec.container.iter().flat_map(|c| &c.secrets).any(|s| s.secret_id == id)
+                spec.container
+                    .iter()
+                    .flat_map(|container| &container.secrets)
+                    .any(|reference| reference.secret_id == id)
             }),
             ObjectKind::Config => self.check_no_service(kind, id, UsePeriod::ToStart, |spec| {
-                spec.container.iter().flat_map(|c| &c.configs).any(|s| s.config_id == id)
+                spec.container
+                    .iter()
+                    .flat_map(|container| &container.configs)
+                    .any(|reference| reference.config_id == id)
             }),
         }
     }
@@ -149,13 +155,13 @@ impl State {
                 continue;
             }
             let service = self.services.get(service_id);
-            let current = service.filter(|s| s.spec_version == *version && !s.removing);
+            let current = service.filter(|service| service.spec_version == *version && !service.removing);
             let running = || {
-                let mut tasks = self.tasks_of_service(service_id).filter(|t| t.spec_version == *version);
-                tasks.any(|t| self.is_in_use_period(t, period))
+                let mut tasks = self.tasks_of_service(service_id).filter(|task| task.spec_version == *version);
+                tasks.any(|task| self.is_in_use_period(task, period))
             };
             if current.is_some() || running() {
-                let name = service.map_or("", |s| s.name());
+                let name = service.map_or("", |service| service.name());
                 let message = format!("{} {id} is in use by service '{name}' ({service_id})", kind.word());
                 return Err(in_use(kind, id, message));
             }

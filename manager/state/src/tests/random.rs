@@ -101,7 +101,7 @@ impl Op {
         match self.clone() {
             Self::PutNode(id) => {
                 let id = format!("n{id}");
-                let meta = state.node(NodeId::new(&id)).and_then(|n| n.meta);
+                let meta = state.node(NodeId::new(&id)).and_then(|node| node.meta);
                 Action::put(Node { meta, ..node(&id) })
             }
             Self::PutService { id, name, image, removing, vip, port } => {
@@ -120,8 +120,9 @@ impl Op {
             }
             Self::PutTask { id, service, slot, node, old_spec } => {
                 let (id, service_id) = (format!("t{id}"), format!("s{service}"));
-                let versions =
-                    state.service(ServiceId::new(&service_id)).map(|s| (s.spec_version, s.previous_spec_version));
+                let versions = state
+                    .service(ServiceId::new(&service_id))
+                    .map(|service| (service.spec_version, service.previous_spec_version));
                 let (current, previous) = versions.unwrap_or_default();
                 let mut next = task(&id, &service_id, if old_spec { previous } else { current }, slot.into());
                 if let Some(old) = state.task(TaskId::new(&id)) {
@@ -134,13 +135,13 @@ impl Op {
             }
             Self::PutNetwork { id, name } => {
                 let key = format!("w{id}");
-                let meta = state.network(NetworkId::new(&key)).and_then(|n| n.meta);
+                let meta = state.network(NetworkId::new(&key)).and_then(|network| network.meta);
                 let next = network(&key, &format!("name{name}"), &format!("10.0.{id}.0/24"), 4096 + u32::from(id));
                 Action::put(Network { meta, ..next })
             }
             Self::PutSecret { id, name } => {
                 let id = format!("x{id}");
-                let meta = state.secret(SecretId::new(&id)).and_then(|s| s.meta);
+                let meta = state.secret(SecretId::new(&id)).and_then(|secret| secret.meta);
                 let spec = SecretSpec { annotations: named(&format!("name{name}")), ..SecretSpec::default() };
                 Action::put(Secret { id, meta, spec: Some(spec) })
             }
@@ -158,18 +159,20 @@ impl Op {
                 let quiet = reporter.is_some();
                 Action::new(TaskChange {
                     id: format!("t{id}"),
-                    node_id: node.filter(|_| !quiet).map(|n| format!("n{n}")),
-                    desired_state: desired.filter(|_| !quiet).map(|d| STATES[usize::from(d)].into()),
-                    status: to.and_then(|s| status(STATES[usize::from(s)])),
-                    networks: at.filter(|_| !quiet).map(|n| address("w0", &ip(n))).into_iter().collect(),
+                    node_id: node.filter(|_| !quiet).map(|number| format!("n{number}")),
+                    desired_state: desired.filter(|_| !quiet).map(|index| STATES[usize::from(index)].into()),
+                    status: to.and_then(|index| status(STATES[usize::from(index)])),
+                    networks: at.filter(|_| !quiet).map(|number| address("w0", &ip(number))).into_iter().collect(),
                     deregister: deregister && !quiet,
-                    reporter_node_id: reporter.map(|n| format!("n{n}")).unwrap_or_default(),
+                    reporter_node_id: reporter.map(|number| format!("n{number}")).unwrap_or_default(),
                     ..TaskChange::default()
                 })
             }
             Self::Node { id, attach, detach } => {
-                let attachments: Vec<_> =
-                    attach.map(|n| NodeAttachment { network_id: "w0".into(), address: ip(n) }).into_iter().collect();
+                let attachments: Vec<_> = attach
+                    .map(|number| NodeAttachment { network_id: "w0".into(), address: ip(number) })
+                    .into_iter()
+                    .collect();
                 let detach_network_ids = if detach { vec!["w0".into()] } else { Vec::new() };
                 let change =
                     NodeChange { id: format!("n{id}"), attachments, detach_network_ids, ..NodeChange::default() };
@@ -193,14 +196,14 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
     prop_assert_eq!((&by_service, &by_node), (&state.index.by_service, &state.index.by_node));
     let keys = state.nodes.iter().flat_map(|(id, node)| node_keys(node).map(|key| (key, id.clone())));
     prop_assert!(keys.collect::<BTreeSet<_>>().iter().eq(&state.index.node_keys));
-    prop_assert!(state.services().filter(|s| s.is_global()).eq(state.global_services()));
-    prop_assert!(state.services().filter(|s| state.settings(s).http.is_some()).eq(state.routed_services()));
+    prop_assert!(state.services().filter(|service| service.is_global()).eq(state.global_services()));
+    prop_assert!(state.services().filter(|service| state.settings(service).http.is_some()).eq(state.routed_services()));
 
     let mut names = BTreeMap::new();
-    for s in state.services.values().filter(|s| !s.removing) {
+    for s in state.services.values().filter(|service| !service.removing) {
         names.insert((ObjectKind::Service, s.name().to_owned()), s.id.clone());
     }
-    for n in state.networks.values().filter(|n| !n.removing) {
+    for n in state.networks.values().filter(|network| !network.removing) {
         names.insert((ObjectKind::Network, n.name().to_owned()), n.id.clone());
     }
     for s in state.secrets.values() {
@@ -215,56 +218,70 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
 
     let mut addresses: BTreeMap<(String, u32), String> = BTreeMap::new();
     let mut hold = |network: &str, address: &str, owner: String| {
-        let other = parse_address(address).and_then(|a| addresses.insert((network.to_owned(), a), owner));
+        let other = parse_address(address).and_then(|address| addresses.insert((network.to_owned(), address), owner));
         prop_assert_eq!(other, None, "two owners of {} on {}", address, network);
         Ok(())
     };
-    for t in state.tasks.values().filter(|t| !t.observed().is_terminal()) {
-        t.networks.iter().try_for_each(|n| hold(&n.network_id, &n.address, format!("task {}", t.id)))?;
+    for t in state.tasks.values().filter(|task| !task.observed().is_terminal()) {
+        t.networks
+            .iter()
+            .try_for_each(|network| hold(&network.network_id, &network.address, format!("task {}", t.id)))?;
     }
     for n in state.nodes.values() {
-        n.attachments.iter().try_for_each(|a| hold(&a.network_id, &a.address, format!("node {}", n.id)))?;
+        n.attachments
+            .iter()
+            .try_for_each(|attachment| hold(&attachment.network_id, &attachment.address, format!("node {}", n.id)))?;
     }
     for s in state.services.values() {
-        let ips = s.endpoint.iter().flat_map(|e| &e.virtual_ips);
-        ips.into_iter().try_for_each(|v| hold(&v.network_id, &v.address, format!("service {}", s.id)))?;
+        let ips = s.endpoint.iter().flat_map(|endpoint| &endpoint.virtual_ips);
+        ips.into_iter().try_for_each(|virtual_ip| {
+            hold(&virtual_ip.network_id, &virtual_ip.address, format!("service {}", s.id))
+        })?;
     }
-    let existing: BTreeMap<_, _> =
-        state.index.addresses.iter().map(|(k, o)| ((k.network.to_string(), k.address), o.to_string())).collect();
+    let existing: BTreeMap<_, _> = state
+        .index
+        .addresses
+        .iter()
+        .map(|(key, owner)| ((key.network.to_string(), key.address), owner.to_string()))
+        .collect();
     prop_assert_eq!(&addresses, &existing);
     let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     addresses.keys().for_each(|(network, _)| *counts.entry(network.clone()).or_default() += 1);
-    prop_assert_eq!(counts, state.index.used_addresses.iter().map(|(k, n)| (k.to_string(), *n)).collect());
+    prop_assert_eq!(
+        counts,
+        state.index.used_addresses.iter().map(|(network, count)| (network.to_string(), *count)).collect()
+    );
     for id in state.networks().map(|network| network.id()) {
         let nodes = state.addresses_of(id).filter(|(_, owner)| matches!(owner, crate::tables::Owner::Node(_)));
         prop_assert_eq!(nodes.count(), state.attached_nodes(id) as usize);
     }
     prop_assert_eq!(&state.computed_workload(), &state.index.workload);
-    let managers: Vec<_> = state.nodes().filter(|n| n.manager.is_some()).collect();
+    let managers: Vec<_> = state.nodes().filter(|node| node.manager.is_some()).collect();
     prop_assert_eq!(managers, state.managers().collect::<Vec<_>>());
 
     let mut ports = BTreeMap::new();
-    for s in state.services.values().filter(|s| !s.removing) {
-        for port in s.endpoint.iter().flat_map(|e| &e.ports).filter(|p| p.published_port != 0) {
+    for s in state.services.values().filter(|service| !service.removing) {
+        for port in s.endpoint.iter().flat_map(|endpoint| &endpoint.ports).filter(|port| port.published_port != 0) {
             ports.insert((port.published_port, port.protocol), s.id.clone());
         }
     }
     let existing: BTreeMap<_, _> =
-        state.index.ports.iter().map(|(k, id)| ((k.number, k.protocol.into()), id.to_string())).collect();
+        state.index.ports.iter().map(|(key, id)| ((key.number, key.protocol.into()), id.to_string())).collect();
     prop_assert_eq!(ports, existing);
 
     let mut specs: BTreeSet<(String, u64)> =
-        state.tasks.values().map(|t| (t.service_id.clone(), t.spec_version)).collect();
+        state.tasks.values().map(|task| (task.service_id.clone(), task.spec_version)).collect();
     for s in state.services.values() {
         specs.insert((s.id.clone(), s.spec_version));
         if s.previous_spec_version != 0 {
             specs.insert((s.id.clone(), s.previous_spec_version));
         }
     }
-    let existing: BTreeSet<_> = state.specs.keys().map(|k| (k.0.to_string(), k.1)).collect();
+    let existing: BTreeSet<_> = state.specs.keys().map(|key| (key.0.to_string(), key.1)).collect();
     prop_assert_eq!(specs, existing);
     for ((service, version), shared) in &state.specs {
-        let count = state.tasks.values().filter(|t| *service == t.service_id() && t.spec_version == *version).count();
+        let count =
+            state.tasks.values().filter(|task| *service == task.service_id() && task.spec_version == *version).count();
         prop_assert_eq!(count as u64, shared.tasks);
     }
     Ok(())
@@ -274,7 +291,7 @@ fn check_forward(before: &State, after: &State) -> Result<(), TestCaseError> {
     for (id, new) in &after.tasks {
         let Some(old) = before.tasks.get(id) else { continue };
         // A task that was recreated with the same id counts as a new task.
-        if old.meta.map(|m| m.created_ns) != new.meta.map(|m| m.created_ns) {
+        if old.meta.map(|meta| meta.created_ns) != new.meta.map(|meta| meta.created_ns) {
             continue;
         }
         prop_assert!(new.observed() >= old.observed() && new.desired_state >= old.desired_state);

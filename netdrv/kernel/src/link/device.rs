@@ -367,7 +367,7 @@ pub(super) fn named(name: &str, what: impl Fn() -> String) -> Result<LinkMessage
 
 fn check_name(name: &str, what: impl Fn() -> String) -> Result<()> {
     let fits = (1..=MAX_NAME).contains(&name.len());
-    let clean = name.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b':' && b != b'%');
+    let clean = name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/' && byte != b':' && byte != b'%');
     if fits && clean && name != "." && name != ".." {
         return Ok(());
     }
@@ -384,10 +384,10 @@ fn common(
     namespace: Option<&Namespace>,
 ) {
     let attributes = [
-        mac.map(|m| LinkAttribute::Address(m.0.to_vec())),
+        mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())),
         mtu.map(LinkAttribute::Mtu),
         master.map(LinkAttribute::Controller),
-        namespace.map(|n| LinkAttribute::NetNsFd(n.as_fd().as_raw_fd())),
+        namespace.map(|namespace| LinkAttribute::NetNsFd(namespace.as_fd().as_raw_fd())),
     ];
     message.attributes.extend(attributes.into_iter().flatten());
     if up {

@@ -126,8 +126,8 @@ fn link_of(message: LinkMessage) -> Link {
             LinkAttribute::IfName(name) => link.name = name,
             LinkAttribute::Address(bytes) => link.mac = bytes.try_into().ok().map(Mac),
             LinkAttribute::Mtu(mtu) => link.mtu = mtu,
-            LinkAttribute::Controller(master) => link.master = Some(master).filter(|m| *m != 0),
-            LinkAttribute::Link(peer) => link.peer = Some(peer).filter(|p| *p != 0),
+            LinkAttribute::Controller(master) => link.master = Some(master).filter(|index| *index != 0),
+            LinkAttribute::Link(peer) => link.peer = Some(peer).filter(|index| *index != 0),
             LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
             LinkAttribute::LinkInfo(infos) => describe(&mut link, infos),
             _ => {}

@@ -154,7 +154,7 @@ fn pick_fdb(message: RouteNetlinkMessage) -> Option<Fdb> {
         return None;
     };
     let own = message.header.flags.contains(NeighbourFlags::Own);
-    let in_bridge = message.attributes.iter().any(|a| matches!(a, NeighbourAttribute::Controller(_)));
+    let in_bridge = message.attributes.iter().any(|attribute| matches!(attribute, NeighbourAttribute::Controller(_)));
     let target = match (own, in_bridge, message.header.state) {
         (true, _, NeighbourState::Permanent) => FdbTarget::Tunnel { remote: destination(&message)? },
         (false, true, NeighbourState::Noarp) => FdbTarget::Bridge,

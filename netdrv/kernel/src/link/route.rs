@@ -117,7 +117,7 @@ impl Handle {
     /// All routes of one table, or of all tables (`None`). Multipath routes are returned without next hop and link.
     pub async fn routes(&self, table: Option<u32>) -> Result<Vec<Route>> {
         let get = RouteNetlinkMessage::GetRoute(RouteMessage::default());
-        let keep = |message| pick_route(message).filter(|route| table.is_none_or(|t| t == route.table));
+        let keep = |message| pick_route(message).filter(|route| table.is_none_or(|table| table == route.table));
         self.query(get, true, || "list routes".to_owned(), keep).await
     }
 
@@ -156,9 +156,9 @@ fn route_message(route: &Route) -> RouteMessage {
     }
     let attributes = [
         Some(RouteAttribute::Table(route.table)),
-        route.via.map(|a| RouteAttribute::Gateway(a.into())),
+        route.via.map(|address| RouteAttribute::Gateway(address.into())),
         route.device.map(RouteAttribute::Oif),
-        route.source.map(|a| RouteAttribute::PrefSource(a.into())),
+        route.source.map(|address| RouteAttribute::PrefSource(address.into())),
         route.metric.map(RouteAttribute::Priority),
         route.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])),
     ];

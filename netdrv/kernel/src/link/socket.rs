@@ -85,7 +85,7 @@ impl Socket {
 
     /// Discards the result of a request. A request in the outbox is still sent.
     pub(super) fn abandon(&mut self, sequence: u32) {
-        self.posted.retain(|s| *s != sequence);
+        self.posted.retain(|posted| *posted != sequence);
         self.outcomes.remove(&sequence);
     }
 
@@ -200,8 +200,9 @@ struct Header {
 }
 
 fn header(message: &[u8]) -> Header {
-    let short = |at: usize| message.get(at..at + 2).and_then(|b| b.try_into().ok()).map_or(0, u16::from_ne_bytes);
-    let sequence = message.get(8..12).and_then(|b| b.try_into().ok()).map_or(0, u32::from_ne_bytes);
+    let short =
+        |at: usize| message.get(at..at + 2).and_then(|bytes| bytes.try_into().ok()).map_or(0, u16::from_ne_bytes);
+    let sequence = message.get(8..12).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_ne_bytes);
     Header { kind: short(4), flags: short(6), sequence }
 }
 
@@ -210,7 +211,7 @@ fn errno(message: &[u8], head: Header) -> Option<Errno> {
     if !matches!(head.kind, TYPE_ERROR | TYPE_DONE) {
         return None;
     }
-    let code = message.get(16..20).and_then(|b| b.try_into().ok()).map_or(0, i32::from_ne_bytes);
+    let code = message.get(16..20).and_then(|bytes| bytes.try_into().ok()).map_or(0, i32::from_ne_bytes);
     // The kernel's error numbers are below 4096.
     (code != 0).then(|| Errno::from_raw_os_error(code.saturating_abs().min(4095)))
 }

@@ -127,7 +127,7 @@ impl Batch {
     }
 
     fn table_message(&mut self, kind: u16, flags: u16, verb: &'static str, table: &TableId) -> &mut Self {
-        self.message(kind, flags, verb, table, None, |w| w.text(1, &table.name))
+        self.message(kind, flags, verb, table, None, |writer| writer.text(1, &table.name))
     }
 
     /// Creates a chain, or keeps an existing one with the same hook, and appends the rules.
@@ -137,43 +137,43 @@ impl Batch {
     }
 
     fn chain_message(&mut self, table: &TableId, name: &str, base: Option<&BaseChain>) -> &mut Self {
-        self.message(message::NEW_CHAIN, F_CREATE, "add chain", table, Some(name), |w| {
-            w.text(1, &table.name);
-            w.text(3, name);
+        self.message(message::NEW_CHAIN, F_CREATE, "add chain", table, Some(name), |writer| {
+            writer.text(1, &table.name);
+            writer.text(3, name);
             let Some(BaseChain { kind, hook, priority }) = base else {
                 return;
             };
-            w.nest(4, |w| {
-                w.be32(1, hook_number(hook));
-                w.be32(2, priority.cast_unsigned());
+            writer.nest(4, |writer| {
+                writer.be32(1, hook_number(hook));
+                writer.be32(2, priority.cast_unsigned());
                 if let Some(device) = hook.device() {
-                    w.text(3, device);
+                    writer.text(3, device);
                 }
             });
-            w.be32(5, POLICY_ACCEPT);
-            w.text(7, chain_type_name(*kind));
+            writer.be32(5, POLICY_ACCEPT);
+            writer.text(7, chain_type_name(*kind));
         })
     }
 
     /// Deletes a chain with its rules. No rule may jump to it.
     pub fn delete_chain(&mut self, table: &TableId, chain: &str) -> &mut Self {
-        self.flush_chain(table, chain).message(message::DELETE_CHAIN, 0, "delete chain", table, Some(chain), |w| {
-            w.text(1, &table.name);
-            w.text(3, chain);
+        self.flush_chain(table, chain).message(message::DELETE_CHAIN, 0, "delete chain", table, Some(chain), |writer| {
+            writer.text(1, &table.name);
+            writer.text(3, chain);
         })
     }
 
     /// Deletes the rules of a chain.
     pub fn flush_chain(&mut self, table: &TableId, chain: &str) -> &mut Self {
-        self.message(message::DELETE_RULE, 0, "flush chain", table, Some(chain), |w| {
-            w.text(1, &table.name);
-            w.text(2, chain);
+        self.message(message::DELETE_RULE, 0, "flush chain", table, Some(chain), |writer| {
+            writer.text(1, &table.name);
+            writer.text(2, chain);
         })
     }
 
     /// Deletes the rules of all chains of a table, but not the chains, sets and maps.
     pub fn flush_table(&mut self, table: &TableId) -> &mut Self {
-        self.message(message::DELETE_RULE, 0, "flush table", table, None, |w| w.text(1, &table.name))
+        self.message(message::DELETE_RULE, 0, "flush table", table, None, |writer| writer.text(1, &table.name))
     }
 
     /// Creates a set or map, or keeps an existing one with the same types, and adds the elements.
@@ -186,35 +186,35 @@ impl Batch {
         // Required by the kernel. Messages of the same batch could refer to the set by this id, but names are used
         // here.
         let id = u32::try_from(self.messages.len()).unwrap_or(u32::MAX);
-        self.message(message::NEW_SET, F_CREATE, "add set", table, Some(name), |w| {
+        self.message(message::NEW_SET, F_CREATE, "add set", table, Some(name), |writer| {
             let (key_len, key_type) = layout(key);
-            w.text(1, &table.name);
-            w.text(2, name);
+            writer.text(1, &table.name);
+            writer.text(2, name);
             let flags = match data {
                 Data::None => 0,
                 Data::Verdict | Data::Value(_) => SET_FLAG_MAP,
             };
-            w.be32(3, flags);
-            w.be32(4, key_type);
-            w.be32(5, key_len);
+            writer.be32(3, flags);
+            writer.be32(4, key_type);
+            writer.be32(5, key_len);
             match data {
                 Data::None => {}
-                Data::Verdict => w.be32(6, DATA_TYPE_VERDICT),
+                Data::Verdict => writer.be32(6, DATA_TYPE_VERDICT),
                 Data::Value(types) => {
                     let (data_len, data_type) = layout(types);
-                    w.be32(6, data_type);
-                    w.be32(7, data_len);
+                    writer.be32(6, data_type);
+                    writer.be32(7, data_len);
                 }
             }
-            w.be32(10, id);
+            writer.be32(10, id);
         })
     }
 
     /// Deletes a set or map. No rule may use it.
     pub fn delete_set(&mut self, table: &TableId, set: &str) -> &mut Self {
-        self.message(message::DELETE_SET, 0, "delete set", table, Some(set), |w| {
-            w.text(1, &table.name);
-            w.text(2, set);
+        self.message(message::DELETE_SET, 0, "delete set", table, Some(set), |writer| {
+            writer.text(1, &table.name);
+            writer.text(2, set);
         })
     }
 
@@ -245,17 +245,19 @@ impl Batch {
         let mut rest = elements;
         while !rest.is_empty() {
             let mut size = 0;
-            let fitting = rest.iter().take_while(|e| {
-                size += element::size(e);
+            let fitting = rest.iter().take_while(|element| {
+                size += element::size(element);
                 size <= MAX_LIST
             });
             // At least one element, so that the loop ends. The writer detects an element that is too long.
             let (now, later) = rest.split_at(fitting.count().max(1));
             rest = later;
-            self.message(kind, flags, verb, table, Some(set), |w| {
-                w.text(1, &table.name);
-                w.text(2, set);
-                w.nest(3, |w| now.iter().for_each(|e| element::write(w, e, kind == message::DELETE_ELEMENT)));
+            self.message(kind, flags, verb, table, Some(set), |writer| {
+                writer.text(1, &table.name);
+                writer.text(2, set);
+                writer.nest(3, |writer| {
+                    now.iter().for_each(|element| element::write(writer, element, kind == message::DELETE_ELEMENT))
+                });
             });
         }
         self
@@ -270,35 +272,35 @@ impl Batch {
     pub fn insert_rule(&mut self, table: &TableId, chain: &str, rule: &Rule, before: Option<u64>) -> &mut Self {
         let flags = if before.is_some() { F_CREATE } else { F_CREATE | F_APPEND };
         let comment = (!rule.tag.is_empty()).then(|| format!("{}{DIGEST_SEPARATOR}{:08x}", rule.tag, digest(rule)));
-        if comment.as_ref().is_some_and(|c| c.len() > MAX_COMMENT) {
+        if comment.as_ref().is_some_and(|comment| comment.len() > MAX_COMMENT) {
             self.too_long.get_or_insert_with(|| format!("add rule {table} {chain}"));
         }
-        self.message(message::NEW_RULE, flags, "add rule", table, Some(chain), |w| {
-            w.text(1, &table.name);
-            w.text(2, chain);
+        self.message(message::NEW_RULE, flags, "add rule", table, Some(chain), |writer| {
+            writer.text(1, &table.name);
+            writer.text(2, chain);
             if rule.expressions.iter().any(|expr| matches!(expr, super::Expr::IptablesTcpPort(_))) {
                 // `NFTA_RULE_COMPAT`: the protocol for which the kernel checks the match, and no inversion.
-                w.nest(5, |w| {
-                    w.be32(1, 6);
-                    w.be32(2, 0);
+                writer.nest(5, |writer| {
+                    writer.be32(1, 6);
+                    writer.be32(2, 0);
                 });
             }
             if let Some(handle) = before {
-                w.be64(6, handle);
+                writer.be64(6, handle);
             }
-            w.nest(4, |w| write_expressions(w, rule));
+            writer.nest(4, |writer| write_expressions(writer, rule));
             if let Some(comment) = &comment {
-                w.attribute(7, &user_comment(comment));
+                writer.attribute(7, &user_comment(comment));
             }
         })
     }
 
     /// Deletes the rule with this handle ([`super::RuleInfo::handle`]).
     pub fn delete_rule(&mut self, table: &TableId, chain: &str, handle: u64) -> &mut Self {
-        self.message(message::DELETE_RULE, 0, "delete rule", table, Some(chain), |w| {
-            w.text(1, &table.name);
-            w.text(2, chain);
-            w.be64(3, handle);
+        self.message(message::DELETE_RULE, 0, "delete rule", table, Some(chain), |writer| {
+            writer.text(1, &table.name);
+            writer.text(2, chain);
+            writer.be64(3, handle);
         })
     }
 
@@ -345,7 +347,7 @@ impl Batch {
         }
         let last_sequence = u32::try_from(self.messages.len()).unwrap_or(u32::MAX);
         let request = self.request(last, last_sequence);
-        let fail = |e| Error::from_netlink("commit", e);
+        let fail = |error| Error::from_netlink("commit", error);
         socket.netlink.send(&request).map_err(fail)?;
 
         // The kernel processes the batch inside `send`. It answers with all errors and the acknowledgement of the last
@@ -366,9 +368,10 @@ impl Batch {
         match (first, complete) {
             (Some((_, errno, _)), _) if errno.raw_os_error() == ERESTART => Err(Error::Changed),
             (Some((sequence, errno, text)), _) => {
-                let position = usize::try_from(sequence).ok().and_then(|s| s.checked_sub(1));
-                let what =
-                    position.and_then(|p| self.messages.get(p)).map_or_else(|| "commit".to_owned(), Message::what);
+                let position = usize::try_from(sequence).ok().and_then(|sequence| sequence.checked_sub(1));
+                let what = position
+                    .and_then(|position| self.messages.get(position))
+                    .map_or_else(|| "commit".to_owned(), Message::what);
                 Err(Error::Refused { what, position, errno, text, refused })
             }
             (None, Err(e)) => Err(fail(e)),
@@ -430,7 +433,7 @@ mod tests {
     #[test]
     fn many_elements_are_split_into_several_messages() {
         let table = TableId::new(Family::Ip, "t");
-        let elements: Vec<Element> = (0..10_000).map(|n| (concatenate(&[Field::Mark(n)]), Value::None)).collect();
+        let elements: Vec<Element> = (0..10_000).map(|mark| (concatenate(&[Field::Mark(mark)]), Value::None)).collect();
         let mut batch = Batch::new();
         batch.add_elements(&table, "s", &elements);
         assert!(batch.len() > 1 && batch.len() < 10, "{}", batch.len());

@@ -161,7 +161,8 @@ impl Socket {
     /// The rules of a table in order, chain by chain.
     pub fn rules(&mut self, table: &TableId) -> Result<Vec<RuleInfo>> {
         self.list_in(table, "list rules", message::GET_RULE, |attributes| {
-            let expressions = attributes.inside(4).filter_map(|(_, e)| Attributes(e).get_text(1)).collect();
+            let expressions =
+                attributes.inside(4).filter_map(|(_, expression)| Attributes(expression).get_text(1)).collect();
             Some(RuleInfo {
                 chain: attributes.get_text(2)?,
                 handle: attributes.get_be64(3)?,
@@ -173,13 +174,13 @@ impl Socket {
 
     /// The elements of a set or map, in no particular order. Slow for large sets, so use it for verification only.
     pub fn elements(&mut self, table: &TableId, set: &str) -> Result<Vec<Element>> {
-        let name = |w: &mut Writer| {
-            w.text(1, &table.name);
-            w.text(2, set);
+        let name = |writer: &mut Writer| {
+            writer.text(1, &table.name);
+            writer.text(2, set);
         };
         let lists = self.list("list elements", message::GET_ELEMENT, table.family, name, |_, attributes| {
             let elements = attributes.inside(3).filter(|(kind, _)| *kind == LIST_ELEMENT);
-            Some(elements.filter_map(|(_, e)| element::read(Attributes(e))).collect::<Vec<_>>())
+            Some(elements.filter_map(|(_, element)| element::read(Attributes(element))).collect::<Vec<_>>())
         })?;
         Ok(lists.into_iter().flatten().collect())
     }
@@ -192,7 +193,7 @@ impl Socket {
         kind: u16,
         read: impl Fn(Attributes<'_>) -> Option<T>,
     ) -> Result<Vec<T>> {
-        let body = |w: &mut Writer| w.text(1, &table.name);
+        let body = |writer: &mut Writer| writer.text(1, &table.name);
         self.list(what, kind, table.family, body, |family, attributes| {
             let mine = family == family_number(table.family) && attributes.get_text(1)? == table.name;
             if mine { read(attributes) } else { None }
@@ -233,6 +234,6 @@ impl Socket {
         w.start(SUBSYSTEM << 8 | kind, flags, self.netlink.next_sequence(), family_number(family), 0);
         body(&mut w);
         w.finish();
-        self.netlink.query(w.bytes(), dump, each).map_err(|e: netlink::Error| Error::from_netlink(what, e))
+        self.netlink.query(w.bytes(), dump, each).map_err(|error: netlink::Error| Error::from_netlink(what, error))
     }
 }

@@ -44,11 +44,11 @@ pub(super) fn size((key, value): &Element) -> usize {
 
 /// Writes an element, or only its key (for a deletion).
 pub(super) fn write(w: &mut Writer, (key, value): &Element, key_only: bool) {
-    w.nest(LIST_ELEMENT, |w| {
-        w.nest(ELEMENT_KEY, |w| w.attribute(DATA_VALUE, key));
+    w.nest(LIST_ELEMENT, |writer| {
+        writer.nest(ELEMENT_KEY, |writer| writer.attribute(DATA_VALUE, key));
         match value {
-            Value::Bytes(bytes) if !key_only => w.nest(ELEMENT_DATA, |w| w.attribute(DATA_VALUE, bytes)),
-            Value::Verdict(verdict) if !key_only => w.nest(ELEMENT_DATA, |w| write_verdict(w, verdict)),
+            Value::Bytes(bytes) if !key_only => writer.nest(ELEMENT_DATA, |writer| writer.attribute(DATA_VALUE, bytes)),
+            Value::Verdict(verdict) if !key_only => writer.nest(ELEMENT_DATA, |writer| write_verdict(writer, verdict)),
             _ => {}
         }
     });
@@ -80,7 +80,7 @@ mod tests {
         ] {
             let fields: Vec<Field> = types
                 .iter()
-                .map(|t| match t {
+                .map(|kind| match kind {
                     Type::Ipv4 => Field::Address(Ipv4Addr::LOCALHOST.into()),
                     Type::Ipv6 => Field::Address(Ipv6Addr::LOCALHOST.into()),
                     Type::Proto => Field::Proto(6),

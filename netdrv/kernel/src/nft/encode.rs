@@ -70,10 +70,10 @@ pub(super) fn write_verdict(w: &mut Writer, verdict: &Verdict) {
         Verdict::Goto(_) => -4,
         Verdict::Return => -5,
     };
-    w.nest(DATA_VERDICT, |w| {
-        w.be32(VERDICT_CODE, code.cast_unsigned());
+    w.nest(DATA_VERDICT, |writer| {
+        writer.be32(VERDICT_CODE, code.cast_unsigned());
         if let Some(chain) = verdict.target() {
-            w.text(VERDICT_CHAIN, chain);
+            writer.text(VERDICT_CHAIN, chain);
         }
     });
 }
@@ -93,9 +93,9 @@ pub(super) fn read_verdict(attributes: Attributes<'_>) -> Option<Verdict> {
 
 pub(super) fn write_expressions(w: &mut Writer, rule: &Rule) {
     for expr in &rule.expressions {
-        w.nest(LIST_ELEMENT, |w| {
-            w.text(EXPR_NAME, expression_name(expr));
-            w.nest(EXPR_DATA, |w| write_expression(w, expr));
+        w.nest(LIST_ELEMENT, |writer| {
+            writer.text(EXPR_NAME, expression_name(expr));
+            writer.nest(EXPR_DATA, |writer| write_expression(writer, expr));
         });
     }
 }
@@ -142,28 +142,28 @@ fn write_expression(w: &mut Writer, expr: &Expr) {
             w.be32(4, *len);
             w.be32(5, register(*from));
             w.be32(6, u32::from(checksum.is_some()));
-            w.be32(7, checksum.map_or(0, |c| c.offset));
-            w.be32(8, u32::from(checksum.is_some_and(|c| c.pseudo_header)));
+            w.be32(7, checksum.map_or(0, |checksum| checksum.offset));
+            w.be32(8, u32::from(checksum.is_some_and(|checksum| checksum.pseudo_header)));
         }
         Expr::Cmp { reg, op, value } => {
             w.be32(1, register(*reg));
             w.be32(2, *op as u32);
-            w.nest(3, |w| w.attribute(DATA_VALUE, value));
+            w.nest(3, |writer| writer.attribute(DATA_VALUE, value));
         }
         Expr::Bitwise { from, to, mask, xor } => {
             w.be32(1, register(*from));
             w.be32(2, register(*to));
             w.be32(3, u32::try_from(mask.len()).unwrap_or(u32::MAX));
-            w.nest(4, |w| w.attribute(DATA_VALUE, mask));
-            w.nest(5, |w| w.attribute(DATA_VALUE, xor));
+            w.nest(4, |writer| writer.attribute(DATA_VALUE, mask));
+            w.nest(5, |writer| writer.attribute(DATA_VALUE, xor));
         }
         Expr::Immediate { to, value } => {
             w.be32(1, register(*to));
-            w.nest(2, |w| w.attribute(DATA_VALUE, value));
+            w.nest(2, |writer| writer.attribute(DATA_VALUE, value));
         }
         Expr::Verdict(verdict) => {
             w.be32(1, VERDICT_REGISTER);
-            w.nest(2, |w| write_verdict(w, verdict));
+            w.nest(2, |writer| write_verdict(writer, verdict));
         }
         Expr::Lookup { set, key, invert } => {
             w.text(1, set);

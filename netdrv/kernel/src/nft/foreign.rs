@@ -49,9 +49,9 @@ impl Socket {
         })?;
         let mut sets = BTreeMap::new();
         for (name, has_ranges) in names {
-            let request = |w: &mut Writer| {
-                w.text(1, &id.name);
-                w.text(2, &name);
+            let request = |writer: &mut Writer| {
+                writer.text(1, &id.name);
+                writer.text(2, &name);
             };
             let lists = self.list("list elements", message::GET_ELEMENT, id.family, request, |_, list| {
                 Some(list.inside(3).map(|(_, element)| decode_element(Attributes(element))).collect::<Vec<_>>())
@@ -138,7 +138,9 @@ fn decode_match(name: &str, revision: u32, info: &[u8]) -> Option<Vec<Instructio
         }
         // The direction (1: destination), a count, 15 ports, 15 marks for the start of a range, and the inversion.
         ("multiport", 1) if (*info.first()?, *info.get(47)?) == (1, 0) => {
-            let range = |n: usize| Some(word(2 + 2 * n)?..=word(2 + 2 * (n + usize::from(*info.get(32 + n)? != 0)))?);
+            let range = |index: usize| {
+                Some(word(2 + 2 * index)?..=word(2 + 2 * (index + usize::from(*info.get(32 + index)? != 0)))?)
+            };
             let ports: Option<Vec<RangeInclusive<u16>>> = (0..usize::from(*info.get(1)?)).map(range).collect();
             (Instruction::Ports(ports?), true)
         }

@@ -103,13 +103,13 @@ pub struct Socket {
 impl Socket {
     /// Opens a socket in `namespace`.
     pub fn open(namespace: &Namespace) -> Result<Self> {
-        let netlink = netlink::Socket::open(namespace).map_err(|e| Error::from_netlink("open a socket", e))?;
+        let netlink = netlink::Socket::open(namespace).map_err(|error| Error::from_netlink("open a socket", error))?;
         Ok(Self { netlink })
     }
 
     /// Opens a socket in the namespace of the calling thread.
     pub fn here() -> Result<Self> {
-        let netlink = netlink::Socket::here().map_err(|e| Error::from_netlink("open a socket", e))?;
+        let netlink = netlink::Socket::here().map_err(|error| Error::from_netlink("open a socket", error))?;
         Ok(Self { netlink })
     }
 }

@@ -166,7 +166,7 @@ async fn addresses_and_routes_are_read_back() -> Result<()> {
     }
     let better = Route { source: Some(OWN.into()), ..routes[0] };
     handle.replace_route(&better).await?;
-    let defaults = handle.routes(Some(254)).await?.into_iter().filter(|r| r.destination == ALL_V4);
+    let defaults = handle.routes(Some(254)).await?.into_iter().filter(|route| route.destination == ALL_V4);
     assert_eq!(defaults.collect::<Vec<_>>(), [better]);
     for route in &routes {
         handle.delete_route(route).await?;
@@ -264,14 +264,18 @@ async fn concurrent_calls_on_one_handle_keep_their_order() -> Result<()> {
 async fn concurrent_calls_get_their_own_results() -> Result<()> {
     let handle = Handle::open(&Namespace::create_unnamed()?)?;
     let device = bridge(&handle).await?;
-    let net = |n: u8| IpNet::new_assert([10, 0, n, 1].into(), 24);
+    let net = |number: u8| IpNet::new_assert([10, 0, number, 1].into(), 24);
     handle.add_address(device, net(7)).await?;
-    let outcomes = futures::future::join_all((0..100).map(|n| handle.add_address(device, net(n)))).await;
+    let outcomes = futures::future::join_all((0..100).map(|number| handle.add_address(device, net(number)))).await;
     for (n, outcome) in outcomes.into_iter().enumerate() {
         assert_eq!(matches!(outcome, Err(Error::AlreadyExists(_))), n == 7, "{n}");
         assert_eq!(outcome.is_ok(), n != 7, "{n}");
     }
-    let found = handle.addresses().await?.into_iter().filter(|a| a.net.addr().is_ipv4() && a.device == device);
+    let found = handle
+        .addresses()
+        .await?
+        .into_iter()
+        .filter(|address| address.net.addr().is_ipv4() && address.device == device);
     assert_eq!(found.count(), 100);
     // A call that is cancelled before its request is sent does not affect later calls.
     {

@@ -60,11 +60,11 @@ fn a_file_with_content_is_not_used_as_mount_point() -> Result<()> {
 fn only_the_closure_runs_in_the_namespace() -> Result<()> {
     let outside = Namespace::current()?.id()?;
     let namespace = Namespace::create_unnamed()?;
-    let inside = namespace.run(|| Namespace::current().and_then(|n| n.id()))??;
+    let inside = namespace.run(|| Namespace::current().and_then(|namespace| namespace.id()))??;
     assert_eq!(inside, namespace.id()?);
     assert_eq!(Namespace::current()?.id()?, outside);
     let links = namespace.run(|| fs::read_to_string("/proc/thread-self/net/dev"))??;
-    assert_eq!(links.lines().skip(2).filter(|l| !l.trim().starts_with("lo:")).count(), 0, "{links}");
+    assert_eq!(links.lines().skip(2).filter(|line| !line.trim().starts_with("lo:")).count(), 0, "{links}");
     Ok(())
 }
 

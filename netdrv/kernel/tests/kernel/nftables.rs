@@ -76,13 +76,13 @@ fn a_table_is_created_read_back_and_removed() -> Result<()> {
     batch.commit(&mut socket)?;
 
     let tables = socket.tables()?;
-    assert_eq!(tables.iter().map(|t| &t.table).collect::<Vec<_>>(), [&table]);
+    assert_eq!(tables.iter().map(|table| &table.table).collect::<Vec<_>>(), [&table]);
     let chains = socket.chains(&table)?;
-    let pre = chains.iter().find(|c| c.name == "pre").expect("the chain");
+    let pre = chains.iter().find(|chain| chain.name == "pre").expect("the chain");
     assert_eq!(pre.hook, Some((0, -100, None)));
     let rules = socket.rules(&table)?;
     assert_eq!(
-        rules.iter().map(|r| (r.chain.as_str(), r.tag_and_digest())).collect::<Vec<_>>(),
+        rules.iter().map(|rule| (rule.chain.as_str(), rule.tag_and_digest())).collect::<Vec<_>>(),
         [("pre", ("first", Some(digest(&first)))), ("pre", ("", None))]
     );
     assert_eq!(rules[1].comment, None);
@@ -108,7 +108,7 @@ fn a_table_is_created_read_back_and_removed() -> Result<()> {
     assert!(!is_like("ports", Set::keys(&[Type::Mark])) && !is_like("counts", Set::keys(&[Type::Mark])));
     assert!(!is_like("counts", Set::map(&[Type::Mark], &[Type::Ipv4])));
     assert_eq!(
-        sets.iter().map(|s| (s.name.as_str(), s.map, s.key_len)).collect::<Vec<_>>(),
+        sets.iter().map(|set| (set.name.as_str(), set.map, set.key_len)).collect::<Vec<_>>(),
         [("endpoints", true, 16), ("ports", false, 2), ("counts", true, 4)]
     );
 
@@ -344,7 +344,7 @@ fn adding_to_a_full_set_fails() -> Result<()> {
         return Ok(());
     };
     ensure!(status.success(), "nft: {status}");
-    let elements = [1, 2].map(|n| (concatenate(&[Field::Mark(n)]), Value::None));
+    let elements = [1, 2].map(|mark| (concatenate(&[Field::Mark(mark)]), Value::None));
     let error = Batch::new().add_elements(&skep(), "small", &elements).commit(&mut socket).unwrap_err();
     assert!(matches!(error, Error::Refused { errno: Errno::NFILE, .. }), "{error:?}");
     assert_eq!(socket.elements(&skep(), "small")?, []);

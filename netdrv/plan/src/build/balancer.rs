@@ -279,9 +279,9 @@ impl FrontendNames {
 /// turn would always get the same endpoint of each. The second rule is for packets during a change, when a slot of the
 /// old count may not exist any more. Slot 0 always exists.
 fn endpoint_rules(frontend: Frontend, family: Family, n: u32) -> Vec<Rule> {
-    let pick = |n| match frontend {
-        Frontend::Port(..) => rules::pick_port(family, n),
-        Frontend::Vip(_) => rules::pick_vip(family, n),
+    let pick = |count| match frontend {
+        Frontend::Port(..) => rules::pick_port(family, count),
+        Frontend::Vip(_) => rules::pick_vip(family, count),
     };
     [pick(n)].into_iter().chain((n > 1).then(|| pick(1))).collect()
 }

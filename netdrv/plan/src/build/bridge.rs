@@ -102,7 +102,11 @@ pub(super) fn publishes_at_node(bridge: &Bridge, family: Family) -> bool {
 
 /// Rules of the node's `forward` chain. Those of internal networks come first: a later rule may accept what they drop.
 pub(super) fn forward(topology: &Topology, family: Family) -> Vec<Rule> {
-    let internal = topology.bridges.values().filter(|b| b.internal).map(|b| rules::confine(&link_name(topology, b)));
+    let internal = topology
+        .bridges
+        .values()
+        .filter(|bridge| bridge.internal)
+        .map(|bridge| rules::confine(&link_name(topology, bridge)));
     let each = topology.bridges.values().flat_map(|bridge| {
         let link = link_name(topology, bridge);
         let mut all = Vec::from_iter(bridge.connected.then(|| rules::accept_within(&link)));

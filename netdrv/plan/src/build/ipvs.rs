@@ -59,8 +59,8 @@ pub(super) fn update_frontend(
         Frontend::Port(..) => network.balancer,
         Frontend::Vip(vip) => vip,
     };
-    for (called, protocol) in
-        addresses(called, network.ipv6.as_ref()).flat_map(|called| protocols.iter().map(move |p| (called, *p)))
+    for (called, protocol) in addresses(called, network.ipv6.as_ref())
+        .flat_map(|called| protocols.iter().map(move |protocol| (called, *protocol)))
     {
         let (family, mark) = (Family::of(called), mark(frontend, protocol));
         let destination = |(backend, weight): (&Backend, u32)| {

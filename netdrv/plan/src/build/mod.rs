@@ -175,8 +175,9 @@ impl Config {
     /// digits.
     #[must_use]
     pub fn owns(&self, link: &str) -> bool {
-        let hash = link.strip_prefix(self.prefix.as_str()).and_then(|t| t.strip_prefix(['g', 'i', 'n', 'c']));
-        link == self.gateway_bridge || hash.is_some_and(|t| t.len() == 10 && t.bytes().all(|b| b.is_ascii_hexdigit()))
+        let hash = link.strip_prefix(self.prefix.as_str()).and_then(|rest| rest.strip_prefix(['g', 'i', 'n', 'c']));
+        link == self.gateway_bridge
+            || hash.is_some_and(|hash| hash.len() == 10 && hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
     }
 
     /// Whether this is Skep's link to a single sandbox.
@@ -304,22 +305,22 @@ struct Topology {
 impl Topology {
     fn new(desired: &Desired, config: &Config, facts: &Facts) -> Self {
         let step = 1_u32 << (32 - u32::from(config.ingress_subnet.prefix_len().clamp(1, 32)));
-        let link = |i: usize| {
-            let offset = step.saturating_mul(u32::try_from(i).unwrap_or(u32::MAX));
+        let link = |index: usize| {
+            let offset = step.saturating_mul(u32::try_from(index).unwrap_or(u32::MAX));
             Ipv4Net::new_assert(
                 Ipv4Addr::from(u32::from(config.ingress_subnet.network()).saturating_add(offset)),
                 config.ingress_subnet.prefix_len(),
             )
         };
-        let overlays = || desired.networks.values().filter_map(|n| n.overlay());
-        let ingress = overlays().filter(|n| n.ingress).enumerate();
-        let without_peers = |n: &Overlay| Overlay {
-            id: n.id.clone(),
-            name: n.name.clone(),
+        let overlays = || desired.networks.values().filter_map(|network| network.overlay());
+        let ingress = overlays().filter(|overlay| overlay.ingress).enumerate();
+        let without_peers = |overlay: &Overlay| Overlay {
+            id: overlay.id.clone(),
+            name: overlay.name.clone(),
             peers: BTreeMap::new(),
-            more: n.more.clone(),
-            ipv6: n.ipv6.clone(),
-            ..*n
+            more: overlay.more.clone(),
+            ipv6: overlay.ipv6.clone(),
+            ..*overlay
         };
         // All nodes on a network use the smallest MTU that one of them needs.
         let limit = |network: &Overlay| {
@@ -337,12 +338,22 @@ impl Topology {
             bridged: facts.bridged,
             router: facts.router,
             limits: overlays().filter_map(limit).collect(),
-            ingress: ingress.map(|(i, n)| (n.id.clone(), link(i))).collect(),
+            ingress: ingress.map(|(index, overlay)| (overlay.id.clone(), link(index))).collect(),
             sources: desired.sources.clone(),
             member: desired.swarm.is_some(),
-            networks: overlays().map(|n| (n.id.clone(), without_peers(n))).collect(),
-            bridges: desired.networks.values().filter_map(|n| n.bridge()).map(|b| (b.id.clone(), b.clone())).collect(),
-            directs: desired.networks.values().filter_map(|n| n.direct()).map(|d| (d.id.clone(), d.clone())).collect(),
+            networks: overlays().map(|overlay| (overlay.id.clone(), without_peers(overlay))).collect(),
+            bridges: desired
+                .networks
+                .values()
+                .filter_map(|network| network.bridge())
+                .map(|bridge| (bridge.id.clone(), bridge.clone()))
+                .collect(),
+            directs: desired
+                .networks
+                .values()
+                .filter_map(|network| network.direct())
+                .map(|direct| (direct.id.clone(), direct.clone()))
+                .collect(),
         }
     }
 
@@ -430,7 +441,7 @@ fn ipv6_on(namespace: &mut NamespaceState, link: &str) {
 /// Sets an element of an nftables set, or removes it (`None`).
 fn set_element(namespace: &mut NamespaceState, family: Family, name: &str, key: Vec<u8>, value: Option<Value>) {
     let table = namespace.tables.get_mut(&table_id(family));
-    if let Some(found) = table.and_then(|t| t.sets.get_mut(name)) {
+    if let Some(found) = table.and_then(|table| table.sets.get_mut(name)) {
         set_or_remove(&mut found.elements, key, value);
     }
 }

@@ -15,7 +15,7 @@ pub fn diff_tables(observed: &BTreeMap<TableId, ObservedTable>, wanted: &BTreeMa
         debug_assert_eq!(*id, table_id(id.family), "a table of another program would be changed");
     }
     let mut ops = Vec::new();
-    for table in observed.keys().filter(|k| !wanted.contains_key(*k)) {
+    for table in observed.keys().filter(|key| !wanted.contains_key(*key)) {
         ops.push(NftOp::DelTable { table: table.clone() });
     }
     for (id, table) in wanted {
@@ -65,7 +65,7 @@ fn diff_table(id: &TableId, observed: &ObservedTable, wanted: &Table, ops: &mut 
     let table = || id.clone();
     let changed = changed_chains(observed, wanted);
     for name in &changed.new {
-        let base = wanted.chains.get(name).and_then(|c| c.base.clone());
+        let base = wanted.chains.get(name).and_then(|chain| chain.base.clone());
         ops.push(NftOp::AddChain { table: table(), chain: (*name).clone(), base });
     }
     for (name, set) in &wanted.sets {
@@ -82,7 +82,7 @@ fn diff_table(id: &TableId, observed: &ObservedTable, wanted: &Table, ops: &mut 
         if has_rules {
             ops.push(NftOp::FlushChain { table: table(), chain: name.clone() });
         }
-        for rule in wanted.chains.get(name).into_iter().flat_map(|c| &c.rules) {
+        for rule in wanted.chains.get(name).into_iter().flat_map(|chain| &chain.rules) {
             ops.push(NftOp::AddRule { table: table(), chain: name.clone(), rule: rule.clone() });
         }
     }

@@ -12,8 +12,11 @@ use skep_net_plan::*;
 /// Desired values. Each endpoint is absent, draining or ready; networks, ports and callers vary too.
 fn desired_values() -> impl Strategy<Value = Desired> {
     (proptest::collection::vec(0..3_u8, 6), any::<bool>(), any::<bool>(), any::<bool>()).prop_map(
-        |(e, app, peer, port)| {
-            let there = (0_u8..).zip(e).filter(|(_, s)| *s > 0).map(|(n, s)| endpoint(n, s == 2));
+        |(states, app, peer, port)| {
+            let there = (0_u8..)
+                .zip(states)
+                .filter(|(_, state)| *state > 0)
+                .map(|(number, state)| endpoint(number, state == 2));
             let mut d = desired(there.collect());
             if !app {
                 d.networks.remove("app");
@@ -47,8 +50,8 @@ fn advance(kernel: &mut Kernel, cached: &mut Kernel, wanted: &NodePlan) {
     for (namespace, planned) in &wanted.namespaces {
         for (name, link) in &planned.links {
             if let LinkKind::Veth { peer } = &link.kind
-                && !kernel.get(&peer.namespace).is_some_and(|s| s.links.contains_key(&peer.name))
-                && kernel.get(namespace).is_some_and(|s| s.links.contains_key(name))
+                && !kernel.get(&peer.namespace).is_some_and(|state| state.links.contains_key(&peer.name))
+                && kernel.get(namespace).is_some_and(|state| state.links.contains_key(name))
             {
                 del_link(kernel, namespace, name);
                 cached.get_mut(namespace).unwrap().links.remove(name);
@@ -84,8 +87,9 @@ fn advance(kernel: &mut Kernel, cached: &mut Kernel, wanted: &NodePlan) {
             expected.links.keys().collect(),
             "links of {namespace}"
         );
-        let ports =
-            |observed: &ObservedState| observed.links.iter().map(|(n, l)| (n.clone(), l.port)).collect::<Vec<_>>();
+        let ports = |observed: &ObservedState| {
+            observed.links.iter().map(|(name, link)| (name.clone(), link.port)).collect::<Vec<_>>()
+        };
         assert_eq!(ports(observed), ports(&expected), "flags of ports of {namespace}");
         assert_eq!(observed.addresses, expected.addresses, "addresses of {namespace}");
         assert_eq!(observed.neighbours, expected.neighbours, "neighbours of {namespace}");
@@ -117,14 +121,14 @@ fn second_service(which: u8) -> Option<Service> {
 /// Desired values with matching facts. They differ more than successive values of a real cluster.
 fn inputs() -> impl Strategy<Value = (Desired, Facts)> {
     (desired_values(), 0..6_u8, 0..4_u8, any::<bool>(), any::<bool>()).prop_map(
-        |(mut d, second, odd, thinner, alias)| {
-            d.services.extend(second_service(second).map(|s| (s.id.clone(), Arc::new(s))));
-            let mut facts = facts(&d, &Slots::new());
+        |(mut desired, second, odd, thinner, alias)| {
+            desired.services.extend(second_service(second).map(|service| (service.id.clone(), Arc::new(service))));
+            let mut facts = facts(&desired, &Slots::new());
             for (id, lease) in facts.sandboxes.iter_mut().take(usize::from(odd)) {
-                *lease = if id == "t0" { None } else { lease.map(|l| (u32::from(l) + 7).into()) };
+                *lease = if id == "t0" { None } else { lease.map(|address| (u32::from(address) + 7).into()) };
             }
             if odd % 2 == 1 {
-                add_bridge(&mut d, odd == 1);
+                add_bridge(&mut desired, odd == 1);
                 facts.sandboxes.insert("u0".into(), None);
             }
             if odd == 3 {
@@ -133,10 +137,10 @@ fn inputs() -> impl Strategy<Value = (Desired, Facts)> {
             }
             facts.mtu = if thinner { 1400 } else { 1500 };
             facts.bridged = thinner && alias;
-            for sandbox in d.attachments.values_mut().filter(|_| alias) {
+            for sandbox in desired.attachments.values_mut().filter(|_| alias) {
                 Arc::make_mut(sandbox).networks.values_mut().for_each(|at| at.aliases.push("web".into()));
             }
-            (d, facts)
+            (desired, facts)
         },
     )
 }

@@ -64,8 +64,8 @@ fn remote_endpoints_have_two_forwarding_entries_and_local_ones_a_port() {
     assert_eq!((app.fdb[&far(true)], app.fdb[&far(false)]), (Some(FAR), None));
     let near = FdbKey { dev: Config::port_link("t2"), mac: Mac::of(ip(1, 12)), vtep: false };
     assert_eq!(app.fdb[&near], None);
-    assert!(!app.fdb.keys().any(|k| k.dev == "vx0" && k.mac == near.mac));
-    let neighbours: Vec<_> = app.neighbours.keys().map(|(_, a)| *a).collect();
+    assert!(!app.fdb.keys().any(|key| key.dev == "vx0" && key.mac == near.mac));
+    let neighbours: Vec<_> = app.neighbours.keys().map(|(_, address)| *address).collect();
     assert_eq!(neighbours, [ip(1, 3), ip(1, 11), ip(1, 12)]);
     assert!(
         app.addresses.contains(&("br0".into(), Ipv4Net::new_assert(ip(1, 250), 32).into())),
@@ -82,7 +82,7 @@ fn all_links_have_the_mtu_of_the_underlay_minus_the_outer_headers() {
     }
     let sandbox = &p.namespaces[&NamespaceId::Sandbox("t2".into())];
     assert_eq!(
-        sandbox.links.iter().map(|(n, l)| (n.as_str(), l.mtu)).collect::<Vec<_>>(),
+        sandbox.links.iter().map(|(name, link)| (name.as_str(), link.mtu)).collect::<Vec<_>>(),
         [("eth0", 1450), ("eth1", 1450), ("eth2", 1500)]
     );
 }
@@ -100,11 +100,11 @@ fn a_published_port_is_forwarded_only_while_an_endpoint_is_ready() {
 
 #[test]
 fn removing_an_endpoint_changes_at_most_two_slots() {
-    let before = planned(&desired((1..=5).map(|n| endpoint(n, true)).collect()), &Slots::new());
-    let less = (1..=5).map(|n| endpoint(n, n != 1)).collect();
+    let before = planned(&desired((1..=5).map(|number| endpoint(number, true)).collect()), &Slots::new());
+    let less = (1..=5).map(|number| endpoint(number, number != 1)).collect();
     let after = planned(&desired(less), &before.slots);
     let steps = steps(&before, &after);
-    assert!(steps.iter().all(|s| s.phase == Phase::Firewall), "{steps:?}");
+    assert!(steps.iter().all(|step| step.phase == Phase::Firewall), "{steps:?}");
     let mut changed = BTreeMap::new();
     for step in &steps {
         let Op::Nft { ops } = &step.op else { panic!("{step:?}") };
@@ -123,13 +123,15 @@ fn removing_an_endpoint_changes_at_most_two_slots() {
 
 #[test]
 fn slots_are_read_back_from_the_tables() {
-    let p = planned(&desired((1..=3).map(|n| endpoint(n, true)).collect()), &Slots::new());
+    let p = planned(&desired((1..=3).map(|number| endpoint(number, true)).collect()), &Slots::new());
     let mut read = Slots::new();
     for (namespace, planned) in &p.namespaces {
         let NamespaceId::Balancer(network) = namespace else { continue };
         let table = ObservedTable::of(&planned.tables[&table_id(Family::Ip)]);
         read.extend(
-            slots_of(&table).into_iter().map(|(frontend, b)| (FrontendKey { network: network.clone(), frontend }, b)),
+            slots_of(&table)
+                .into_iter()
+                .map(|(frontend, backends)| (FrontendKey { network: network.clone(), frontend }, backends)),
         );
     }
     assert_eq!(read, p.slots);
@@ -151,14 +153,16 @@ fn connections_are_flushed_to_removed_endpoints_and_partly_to_draining_ones() {
     let draining = planned(&desired(vec![endpoint(1, true), endpoint(3, false)]), &before.slots);
     let found = flushes(&before.slots, &draining.slots, &steps(&before, &draining), &BTreeMap::new());
     for (protocol, unanswered) in [(Protocol::Udp, false), (Protocol::Tcp, true)] {
-        let of = found.iter().filter(|f| f.protocol == Some(protocol)).collect::<Vec<_>>();
-        assert!(!of.is_empty() && of.iter().all(|f| f.unanswered == unanswered), "{found:?}");
+        let of = found.iter().filter(|flush| flush.protocol == Some(protocol)).collect::<Vec<_>>();
+        assert!(!of.is_empty() && of.iter().all(|flush| flush.unanswered == unanswered), "{found:?}");
     }
-    assert!(found.iter().all(|f| f.endpoint == Some(ip(0, 13).into()) || f.endpoint == Some(ip(1, 13).into())));
+    assert!(
+        found.iter().all(|flush| flush.endpoint == Some(ip(0, 13).into()) || flush.endpoint == Some(ip(1, 13).into()))
+    );
     let dead = planned(&desired(vec![endpoint(1, true)]), &draining.slots);
     let found = flushes(&draining.slots, &dead.slots, &steps(&draining, &dead), &BTreeMap::new());
     assert_eq!(
-        found.iter().filter(|f| f.protocol.is_none()).filter_map(|f| f.endpoint).collect::<Vec<_>>(),
+        found.iter().filter(|flush| flush.protocol.is_none()).filter_map(|flush| flush.endpoint).collect::<Vec<_>>(),
         [IpAddr::from(ip(1, 13)), ip(0, 13).into()]
     );
 }
@@ -169,8 +173,8 @@ fn only_udp_connections_to_the_nodes_own_port_are_flushed() {
     let first = planned(&desired(vec![endpoint(1, true)]), &nobody.slots);
     let on_host = |before: &NodePlan, after: &NodePlan| -> Vec<_> {
         let found = flushes(&before.slots, &after.slots, &steps(before, after), &BTreeMap::new());
-        let found = found.into_iter().filter(|f| f.namespace == NamespaceId::Host);
-        found.map(|f| (f.protocol, f.destination, f.port, f.endpoint)).collect()
+        let found = found.into_iter().filter(|flush| flush.namespace == NamespaceId::Host);
+        found.map(|flush| (flush.protocol, flush.destination, flush.port, flush.endpoint)).collect()
     };
     let udp = Some(Protocol::Udp);
     let balancer = Config::default().ingress_subnet.nth(2).map(IpAddr::from);
@@ -195,7 +199,7 @@ fn a_bound_port_is_forwarded_on_its_address_only() {
     assert_eq!(elements(&after, "hostports"), elements(&before, "hostports"));
     let called = |before: &NodePlan, after: &NodePlan| -> Vec<_> {
         let found = flushes(&before.slots, &after.slots, &steps(before, after), &BTreeMap::new());
-        found.into_iter().map(|f| (f.destination, f.port, f.endpoint)).collect()
+        found.into_iter().map(|flush| (flush.destination, flush.port, flush.endpoint)).collect()
     };
     assert_eq!(called(&before, &after), [(Some(CalledAddress::Address(OWN)), Some(53), None)]);
     assert_eq!(called(&after, &before), [(None, Some(53), Some("172.17.0.2".parse().unwrap()))]);
@@ -213,7 +217,7 @@ fn names_resolve_on_the_networks_of_a_container() {
     Arc::make_mut(d.attachments.get_mut("t2").unwrap()).networks.get_mut("app").unwrap().aliases.push("Mine".into());
     let table = NameTable::new(&d);
     let (all, none) = (Scope::on(&["app", "ing"]), Scope::default());
-    let a = |addresses: &[u8]| LookupResult::Addresses(addresses.iter().map(|n| ip(1, *n).into()).collect());
+    let a = |addresses: &[u8]| LookupResult::Addresses(addresses.iter().map(|number| ip(1, *number).into()).collect());
     for (name, expected) in [
         ("web", a(&[250])),
         ("WEB.", a(&[250])),
@@ -268,7 +272,7 @@ fn the_own_stack_decides_between_owners_of_a_name_and_then_dockers_order() {
         ("", &[("c", "a_internal")], &[0]),
     ];
     for (stack, services, chosen) in rows {
-        let address = |n: u8, last: u8| ip(id(services[usize::from(n)].1).parse().unwrap(), last + n);
+        let address = |number: u8, last: u8| ip(id(services[usize::from(number)].1).parse().unwrap(), last + number);
         let mut d = base.clone();
         for (n, (name, network)) in (0..).zip(services) {
             let mut service = Service::clone(&desired(vec![endpoint(n, true)]).services["s1"]);
@@ -281,7 +285,7 @@ fn the_own_stack_decides_between_owners_of_a_name_and_then_dockers_order() {
         let mut scope = Scope { networks: d.networks.keys().cloned().collect(), ..Scope::default() };
         scope.naming.stack = Some(stack.to_owned()).filter(|stack| !stack.is_empty());
         for (name, last) in [("db", 200), ("tasks.db", 10)] {
-            let expected = LookupResult::Addresses(chosen.iter().map(|n| address(*n, last).into()).collect());
+            let expected = LookupResult::Addresses(chosen.iter().map(|number| address(*number, last).into()).collect());
             assert_eq!(NameTable::new(&d).lookup(&scope, name), expected, "{name} in {stack:?}: {services:?}");
         }
     }
@@ -340,6 +344,6 @@ fn links_into_a_namespace_that_cannot_be_observed_are_not_changed() {
     for (namespace, link) in [(NamespaceId::Host, Config::default().gateway_link("t2")), (balancer("app"), port)] {
         kernel.get_mut(&namespace).unwrap().links.remove(&link);
         let found = steps_from(&kernel, &Kernel::new(), &p);
-        assert!(!found.iter().any(|s| matches!(&s.op, Op::AddLink { .. } | Op::SetUp { .. })), "{found:?}");
+        assert!(!found.iter().any(|step| matches!(&step.op, Op::AddLink { .. } | Op::SetUp { .. })), "{found:?}");
     }
 }

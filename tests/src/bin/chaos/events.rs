@@ -116,7 +116,9 @@ fn follow_one(
         }
         asked = Instant::now();
         let recent: Vec<&Key> = latest.iter().rev().take(RECENT_EVENTS).collect();
-        let (Some(since), Some(until)) = (recent.iter().map(|e| e.0).min(), recent.iter().map(|e| e.0).max()) else {
+        let (Some(since), Some(until)) =
+            (recent.iter().map(|event| event.0).min(), recent.iter().map(|event| event.0).max())
+        else {
             continue;
         };
         let within = |latest: &VecDeque<Key>| -> Vec<Key> {

@@ -149,8 +149,10 @@ mod tests {
             request("n1", 7, false),
             request("n1", 9, true),
         ];
-        let found: Vec<_> =
-            outages(&requests, &[]).into_iter().map(|o| (o.node, o.from.as_secs(), o.to.as_secs(), o.failed)).collect();
+        let found: Vec<_> = outages(&requests, &[])
+            .into_iter()
+            .map(|outage| (outage.node, outage.from.as_secs(), outage.to.as_secs(), outage.failed))
+            .collect();
         let expected = [("n1", 1, 5, 2), ("n2", 1, 2, 1), ("n1", 9, 10, 1)];
         assert_eq!(found, expected.map(|(node, from, to, failed)| (node.to_owned(), from, to, failed)));
     }

@@ -174,17 +174,21 @@ impl Contestant {
         for round in 0..20 {
             let manager_states = |asked: &str| -> Result<Vec<(String, String)>> {
                 let list = self.ok(asked, &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"])?;
-                Ok(list.lines().filter_map(|l| l.split_once(' ')).map(|(n, s)| (n.into(), s.trim().into())).collect())
+                Ok(list
+                    .lines()
+                    .filter_map(|line| line.split_once(' '))
+                    .map(|(name, status)| (name.into(), status.trim().into()))
+                    .collect())
             };
             let mut leader = String::new();
             retry(WAIT_TIMEOUT, POLL_INTERVAL, "all managers in place", || {
                 let all = manager_states(["n1", "n2", "n3"][round % 3])?;
-                let known = all.iter().find(|(_, s)| s == "Leader").context("no leader")?;
-                ensure!(all.iter().all(|(_, s)| s == "Leader" || s == "Reachable"), "{all:?}");
+                let known = all.iter().find(|(_, status)| status == "Leader").context("no leader")?;
+                ensure!(all.iter().all(|(_, status)| status == "Leader" || status == "Reachable"), "{all:?}");
                 leader.clone_from(&known.0);
                 Ok(())
             })?;
-            let other = self.lab.nodes().into_iter().find(|n| *n != leader).context("another manager")?;
+            let other = self.lab.nodes().into_iter().find(|node| *node != leader).context("another manager")?;
             let begun = Instant::now();
             self.lab.kill_daemon(&leader)?;
             self.accepted(&other, &format!("round{round}x"))?;
@@ -234,7 +238,7 @@ impl Contestant {
             // The zygote exists once per node, so it counts as part of the daemon.
             if command.contains("shim") && !command.contains("zygote") {
                 supervisors.push(bytes);
-            } else if ["dockerd", "containerd", "skep daemon", "zygote"].iter().any(|w| command.contains(w)) {
+            } else if ["dockerd", "containerd", "skep daemon", "zygote"].iter().any(|word| command.contains(word)) {
                 daemons += bytes;
             }
         }
@@ -246,6 +250,6 @@ impl Contestant {
 /// The memory of a process in bytes.
 fn memory_of(process: &std::path::Path, field: &str) -> Option<f64> {
     let rollup = fs::read_to_string(process.join("smaps_rollup")).ok()?;
-    let line = rollup.lines().find_map(|l| l.strip_prefix(field))?;
+    let line = rollup.lines().find_map(|line| line.strip_prefix(field))?;
     Some(line.split_whitespace().next()?.parse::<f64>().ok()? * 1024.0)
 }

@@ -169,7 +169,7 @@ impl Contestant {
 
     pub(crate) fn ok(&self, node: &str, args: &[&str]) -> Result<String> {
         // Only Docker's client knows the flag; Skep always resolves images on the node.
-        let args = args.iter().filter(|a| self.engine.is_docker() || **a != "--no-resolve-image");
+        let args = args.iter().filter(|argument| self.engine.is_docker() || **argument != "--no-resolve-image");
         let output = self.client(node, Duration::from_secs(30)).args(args).output()?;
         if output.status.success() {
             return Ok(String::from_utf8(output.stdout)?);

@@ -23,7 +23,8 @@ struct Answer {
 
 impl Answer {
     fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap_or_else(|e| panic!("{e}: {}", String::from_utf8_lossy(&self.body)))
+        serde_json::from_slice(&self.body)
+            .unwrap_or_else(|error| panic!("{error}: {}", String::from_utf8_lossy(&self.body)))
     }
 
     fn message(&self) -> String {
@@ -45,9 +46,9 @@ impl Node {
         stream.write_all(&[head.as_bytes(), b"\r\n\r\n", body].concat()).unwrap();
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).unwrap();
-        let end = answer.windows(4).position(|w| w == b"\r\n\r\n").expect("no head");
+        let end = answer.windows(4).position(|window| window == b"\r\n\r\n").expect("no head");
         let head = String::from_utf8_lossy(&answer[..end]).to_ascii_lowercase();
-        let status = head.split(' ').nth(1).and_then(|s| s.parse().ok()).expect("no status");
+        let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("no status");
         Answer { status, head, body: answer[end + 4..].to_vec() }
     }
 
@@ -94,7 +95,7 @@ impl Node {
 fn a_new_node_has_predefined_networks_and_no_other_objects() {
     let node = Node::start();
     let networks = node.get("/networks").json();
-    let names: Vec<_> = networks.as_array().unwrap().iter().map(|n| n["Name"].as_str().unwrap()).collect();
+    let names: Vec<_> = networks.as_array().unwrap().iter().map(|network| network["Name"].as_str().unwrap()).collect();
     assert_eq!(names, ["host", "none", "bridge"]);
     assert_eq!(node.get("/volumes").json()["Volumes"], json!([]));
     assert_eq!(node.get("/volumes/x").status, 404);

@@ -314,11 +314,12 @@ fn unusual_dockerfiles(lab: &Lab, directory: &Path) -> Result<()> {
         docker(lab, None, &["build", path], Stdio::null())
     };
     // A long chain of stages, each based on the previous one.
-    let stages: String = (1..300).map(|n| format!("FROM s{} AS s{n}\nENV N={n}\n", n - 1)).collect();
+    let stages: String =
+        (1..300).map(|number| format!("FROM s{} AS s{number}\nENV N={number}\n", number - 1)).collect();
     build(&format!("FROM busybox AS s0\n{stages}"))?;
     // Arguments whose expanded values would fill the memory, or take hours to compare.
-    let doubled: String = (1..40).map(|n| format!("ARG A{n}=$A{0}$A{0}\n", n - 1)).collect();
-    let replaced: String = (1..9).map(|n| format!("ARG A{n}=${{A{0}//x/$A{0}}}\n", n - 1)).collect();
+    let doubled: String = (1..40).map(|number| format!("ARG A{number}=$A{0}$A{0}\n", number - 1)).collect();
+    let replaced: String = (1..9).map(|number| format!("ARG A{number}=${{A{0}//x/$A{0}}}\n", number - 1)).collect();
     for args in [doubled, replaced] {
         let refused = build(&format!("FROM busybox\nARG A0=xxxx\n{args}")).err().context("it was built")?.to_string();
         let reasons = ["grows beyond", "takes too long", "bytes together"];

@@ -27,7 +27,7 @@ pub(crate) fn run(socket: &Path, line: &str) -> Result<(String, Option<i32>)> {
 
 /// Replaces ids and the padding after them, because they differ between runs.
 fn without_ids(text: &str) -> String {
-    let is_id = |word: &str| word.len() >= 12 && word.bytes().all(|b| b.is_ascii_hexdigit());
+    let is_id = |word: &str| word.len() >= 12 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
     let word = |word: &str| if is_id(word) { "ID".to_owned() } else { word.to_owned() };
     let line = |line: &str| line.split_whitespace().map(word).collect::<Vec<_>>().join(" ");
     text.lines().map(line).collect::<Vec<_>>().join("\n")

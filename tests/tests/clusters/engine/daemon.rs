@@ -147,7 +147,7 @@ impl Daemon {
             let lines = self.log_lines()?;
             let fits = |line: &serde_json::Value| {
                 let said = line["level"] == level;
-                said && line["message"].as_str().is_some_and(|m| m.contains(message))
+                said && line["message"].as_str().is_some_and(|text| text.contains(message))
             };
             ensure!(lines.iter().skip(after).any(fits), "{:?}", lines.iter().skip(after).collect::<Vec<_>>());
             Ok(lines.len())
@@ -344,7 +344,7 @@ fn reload_settings(directories: &Directories, daemon: &Daemon) -> Result<()> {
     eventually("an acknowledgement", || {
         let lines = daemon.log_lines()?;
         let known =
-            |line: &serde_json::Value| line["message"].as_str().is_some_and(|m| m.contains("settings reloaded"));
+            |line: &serde_json::Value| line["message"].as_str().is_some_and(|text| text.contains("settings reloaded"));
         ensure!(lines.iter().skip(before.len()).any(known), "no such line yet");
         Ok(())
     })?;

@@ -275,7 +275,7 @@ fn run_first_steps(docker: &Docker<'_>) -> Result<()> {
     }
     let nodes = eventually("three ready nodes", || {
         let nodes = docker.run("n1", &["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"])?;
-        if nodes.lines().filter(|l| l.contains("Ready")).count() == 3 { Ok(nodes) } else { bail!("{nodes}") }
+        if nodes.lines().filter(|line| line.contains("Ready")).count() == 3 { Ok(nodes) } else { bail!("{nodes}") }
     })?;
     assert!(nodes.contains("n1 Ready Leader"), "{nodes}");
     let events = Events::follow(docker, "n1")?;
@@ -291,7 +291,7 @@ fn run_first_steps(docker: &Docker<'_>) -> Result<()> {
         &["service", "create", "--name", "web", "--replicas", "3", "-p", "8080:80", "--network", "net", "whoami"],
     )?;
     let tasks = docker.run("n1", &["service", "ps", "--format", "{{.Name}} {{.CurrentState}}", "web"])?;
-    assert_eq!(tasks.lines().filter(|l| l.contains("Running")).count(), 3, "{tasks}");
+    assert_eq!(tasks.lines().filter(|line| line.contains("Running")).count(), 3, "{tasks}");
     for node in lab.nodes() {
         let address = format!("{}:8080", lab.address(&node)?).parse()?;
         eventually("an answer", || lab.ask(OUTSIDE, address, REQUEST_TIMEOUT))?;
@@ -318,7 +318,8 @@ fn run_first_steps(docker: &Docker<'_>) -> Result<()> {
     events.wait_for_service("web")?;
     drop(events);
     eventually("no container", || {
-        let left: Vec<String> = lab.nodes().iter().map(|n| docker.run(n, &["ps", "-aq"])).collect::<Result<_>>()?;
+        let left: Vec<String> =
+            lab.nodes().iter().map(|node| docker.run(node, &["ps", "-aq"])).collect::<Result<_>>()?;
         if left.concat().trim().is_empty() { Ok(()) } else { bail!("{left:?}") }
     })?;
     worker_events_are_stored(docker)?;

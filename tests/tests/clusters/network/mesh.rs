@@ -40,7 +40,7 @@ fn the_mesh_keeps_the_clients_address() -> Result<()> {
     )?;
     eventually("an answer by name", || {
         let log = cluster.skep("n1", &["service", "logs", "--raw", "client"])?;
-        if log.lines().any(|l| l.contains(" 200 ")) { Ok(()) } else { bail!("{log}") }
+        if log.lines().any(|line| line.contains(" 200 ")) { Ok(()) } else { bail!("{log}") }
     })?;
     udp(&cluster)?;
     firewall_of_the_guide(&cluster)?;
@@ -96,7 +96,8 @@ fn updates_of_servers_that_start_slowly_lose_no_request() -> Result<()> {
     let create = "service create --detach --name web --replicas 3 --publish 8080:80 whoami --delay 1s";
     cluster.skep("n1", &create.split(' ').collect::<Vec<_>>())?;
     cluster.wait_until_reachable(3)?;
-    let addresses: Vec<_> = cluster.lab.nodes().iter().map(|n| cluster.published_address(n)).collect::<Result<_>>()?;
+    let addresses: Vec<_> =
+        cluster.lab.nodes().iter().map(|node| cluster.published_address(node)).collect::<Result<_>>()?;
     let load = Load::start(&cluster.lab, &addresses);
     load.more(200)?;
     for order in ["stop-first", "start-first"] {
@@ -127,7 +128,8 @@ fn only_healthy_tasks_get_requests() -> Result<()> {
         [&create.split_whitespace().collect::<Vec<_>>()[..], &[check, "busybox", "sh", "-c", UNHEALTHY_AT_FIRST]];
     cluster.skep("n1", &arguments.concat())?;
     let before = cluster.wait_for_tasks("n1", "web", 3)?;
-    let addresses: Vec<_> = cluster.lab.nodes().iter().map(|n| cluster.published_address(n)).collect::<Result<_>>()?;
+    let addresses: Vec<_> =
+        cluster.lab.nodes().iter().map(|node| cluster.published_address(node)).collect::<Result<_>>()?;
     for address in &addresses {
         eventually("an answer", || cluster.lab.get(OUTSIDE, *address, REQUEST_TIMEOUT))?;
     }
@@ -170,7 +172,8 @@ fn scaling_under_load_loses_no_request() -> Result<()> {
     let cluster = Cluster::up("scale", 3, 1)?;
     cluster.web(3)?;
     cluster.wait_until_reachable(3)?;
-    let addresses: Vec<_> = cluster.lab.nodes().iter().map(|n| cluster.published_address(n)).collect::<Result<_>>()?;
+    let addresses: Vec<_> =
+        cluster.lab.nodes().iter().map(|node| cluster.published_address(node)).collect::<Result<_>>()?;
     let load = Load::start(&cluster.lab, &addresses);
     load.more(200)?;
     for replicas in [6, 2] {

@@ -244,7 +244,7 @@ fn a_promoted_manager_reports_swarm_events() -> Result<()> {
 #[test]
 fn concurrently_created_networks_get_different_subnets() -> Result<()> {
     let cluster = Cluster::up("at-once", 1, 1)?;
-    let names: Vec<String> = (0..8).map(|n| format!("net{n}")).collect();
+    let names: Vec<String> = (0..8).map(|number| format!("net{number}")).collect();
     let children: Vec<RunningCommand> = names
         .iter()
         .map(|name| RunningCommand::start(&cluster, "n1", &["network", "create", "--driver", "overlay", name]))

@@ -35,10 +35,10 @@ fn force_new_cluster_keeps_services_and_old_managers_rejoin() -> Result<()> {
     assert_eq!(managers(&cluster, "n3")?, ["n3"]);
     eventually("all tasks on the nodes that are left", || {
         let running = cluster.wait_for_tasks("n3", "web", 4)?;
-        if running.values().all(|n| n == "n3" || n == "n4") { Ok(()) } else { bail!("{running:?}") }
+        if running.values().all(|node| node == "n3" || node == "n4") { Ok(()) } else { bail!("{running:?}") }
     })?;
     let services = cluster.skep("n3", &["service", "ls", "--format", "{{.Name}}"])?;
-    assert!(services.lines().any(|l| l == "kept"), "{services}");
+    assert!(services.lines().any(|line| line == "kept"), "{services}");
     for node in ["n3", "n4"] {
         let address = cluster.published_address(node)?;
         eventually("traffic", || cluster.lab.get(OUTSIDE, address, REQUEST_TIMEOUT).map(|_| ()))?;
@@ -53,9 +53,9 @@ fn force_new_cluster_keeps_services_and_old_managers_rejoin() -> Result<()> {
     }
     eventually("the old managers as workers", || {
         let list = cluster.skep("n3", &["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"])?;
-        let ready = list.lines().filter(|l| l.trim() == "n1 Ready" || l.trim() == "n2 Ready").count();
-        let own = ["n1", "n2"].iter().filter(|n| {
-            let control = cluster.skep(n, &["info", "--format", "{{.Swarm.ControlAvailable}}"]);
+        let ready = list.lines().filter(|line| line.trim() == "n1 Ready" || line.trim() == "n2 Ready").count();
+        let own = ["n1", "n2"].iter().filter(|node| {
+            let control = cluster.skep(node, &["info", "--format", "{{.Swarm.ControlAvailable}}"]);
             control.is_ok_and(|text| text.trim() == "false")
         });
         if ready == 2 && own.count() == 2 { Ok(()) } else { bail!("{list}") }
@@ -116,7 +116,7 @@ fn force_new_cluster_accepts_a_new_address() -> Result<()> {
     cluster.lab.restart("n1")?;
     eventually("the other one as a worker", || {
         let list = cluster.skep("n2", &["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"])?;
-        if list.lines().any(|l| l.trim() == "n1 Ready") { Ok(()) } else { bail!("{list}") }
+        if list.lines().any(|line| line.trim() == "n1 Ready") { Ok(()) } else { bail!("{list}") }
     })?;
     cluster.down()
 }

@@ -36,7 +36,7 @@ impl Idle {
                 while !told.load(Ordering::Relaxed) {
                     for (slot, manager) in held.iter_mut().zip(managers.iter().cycle()) {
                         let is_open = |stream: &TcpStream| {
-                            stream.peek(&mut [0]).is_err_and(|e| e.kind() == ErrorKind::WouldBlock)
+                            stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
                         };
                         if !slot.as_ref().is_some_and(is_open) {
                             *slot = TcpStream::connect_timeout(manager, Duration::from_millis(100)).ok();

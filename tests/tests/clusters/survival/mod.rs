@@ -117,7 +117,7 @@ fn drained_and_paused_nodes_get_no_tasks() -> Result<()> {
     let cluster = Cluster::up("drain", 3, 1)?;
     cluster.web(3)?;
     let on = |node: &str, tasks: usize| -> Result<usize> {
-        Ok(cluster.wait_for_tasks("n1", "web", tasks)?.values().filter(|n| *n == node).count())
+        Ok(cluster.wait_for_tasks("n1", "web", tasks)?.values().filter(|name| *name == node).count())
     };
     let make = |node: &str, availability: &str| {
         cluster.skep("n1", &["node", "update", "--availability", availability, node]).map(|_| ())
@@ -194,7 +194,7 @@ fn a_worker_whose_manager_dies_reconnects_and_stays_ready() -> Result<()> {
         let after = cluster.wait_for_tasks(asked, "pinned", replicas)?;
         assert!(tasks.iter().all(|task| after.get(task.0) == Some(task.1)), "{tasks:?} became {after:?}");
         let running = cluster.skep("n4", &["container", "ls", "--no-trunc", "--quiet"])?;
-        assert!(containers.lines().all(|id| running.lines().any(|r| r == id)), "{containers} became {running}");
+        assert!(containers.lines().all(|id| running.lines().any(|line| line == id)), "{containers} became {running}");
         tasks = after;
         cluster.lab.restart(&lost)?;
         eventually("three managers again", || {
@@ -239,7 +239,7 @@ fn no_acknowledged_change_is_lost_when_all_managers_are_killed() -> Result<()> {
 fn no_change_is_lost_when_a_manager_loses_its_log() -> Result<()> {
     let cluster = Cluster::up("lostlog", 3, 3)?;
     cluster.lab.kill("n2")?;
-    let names: BTreeSet<String> = (0..5).map(|i| format!("kept{i}")).collect();
+    let names: BTreeSet<String> = (0..5).map(|number| format!("kept{number}")).collect();
     for name in &names {
         cluster.skep("n1", &["service", "create", "--detach", "--replicas", "0", "--name", name, "whoami"])?;
     }
@@ -289,7 +289,11 @@ fn a_manager_with_an_old_or_damaged_log_joins_again() -> Result<()> {
     let number = || -> Result<String> {
         let record = String::from_utf8_lossy(&std::fs::read(data.join("swarm.json"))?).into_owned();
         let (_, number) = record.split_once("raft_id").context("swarm.json has no raft_id")?;
-        Ok(number.chars().skip_while(|c| !c.is_ascii_digit()).take_while(char::is_ascii_digit).collect())
+        Ok(number
+            .chars()
+            .skip_while(|character| !character.is_ascii_digit())
+            .take_while(char::is_ascii_digit)
+            .collect())
     };
     let copy = |from: PathBuf, to: PathBuf| -> Result<()> {
         ensure!(std::process::Command::new("cp").arg("-a").args([from, to]).status()?.success(), "not copied");
@@ -340,7 +344,7 @@ fn changes_are_accepted_after_each_of_twenty_killed_leaders() -> Result<()> {
     let mut times = Vec::new();
     for round in 0..20 {
         let leader = eventually("a leader", || cluster.leader("n1").or_else(|_| cluster.leader("n2")))?;
-        let others: Vec<String> = cluster.lab.nodes().into_iter().filter(|n| *n != leader).collect();
+        let others: Vec<String> = cluster.lab.nodes().into_iter().filter(|node| *node != leader).collect();
         let begun = Instant::now();
         cluster.lab.kill_daemon(&leader)?;
         let name = format!("r{round}");
@@ -354,7 +358,7 @@ fn changes_are_accepted_after_each_of_twenty_killed_leaders() -> Result<()> {
         cluster.lab.restart(&leader)?;
         eventually("all managers back", || {
             let list = cluster.skep(&others[0], &["node", "ls", "--format", "{{.ManagerStatus}}"])?;
-            let good = list.lines().filter(|l| matches!(l.trim(), "Leader" | "Reachable")).count();
+            let good = list.lines().filter(|line| matches!(line.trim(), "Leader" | "Reachable")).count();
             if good == 3 { Ok(()) } else { bail!("{list}") }
         })?;
     }
@@ -389,7 +393,7 @@ fn managers(cluster: &Cluster, asked: &str) -> Result<Vec<String>> {
     let list = cluster.skep(asked, &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"])?;
     let mut names: Vec<String> = list
         .lines()
-        .filter_map(|l| l.trim().split_once(' '))
+        .filter_map(|line| line.trim().split_once(' '))
         .filter(|(_, status)| matches!(*status, "Leader" | "Reachable"))
         .map(|(name, _)| name.to_owned())
         .collect();

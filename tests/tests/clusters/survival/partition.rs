@@ -13,15 +13,15 @@ fn a_partitioned_worker_returns_without_duplicate_addresses() -> Result<()> {
     cluster.lab.partition(&["n1,n2".to_owned(), "n3".to_owned()])?;
     eventually("n3 down", || {
         let list = cluster.skep("n1", &["node", "ls", "--format", "{{.Hostname}} {{.Status}}"])?;
-        if list.lines().any(|l| l == "n3 Down") { Ok(()) } else { bail!("{list}") }
+        if list.lines().any(|line| line == "n3 Down") { Ok(()) } else { bail!("{list}") }
     })?;
     let running = cluster.wait_for_tasks("n1", "web", 3)?;
-    assert!(running.values().all(|n| n != "n3"), "{running:?}");
+    assert!(running.values().all(|node| node != "n3"), "{running:?}");
     assert_unique_addresses(&cluster)?;
     cluster.lab.heal()?;
     eventually("n3 ready", || {
         let list = cluster.skep("n1", &["node", "ls", "--format", "{{.Hostname}} {{.Status}}"])?;
-        if list.lines().any(|l| l == "n3 Ready") { Ok(()) } else { bail!("{list}") }
+        if list.lines().any(|line| line == "n3 Ready") { Ok(()) } else { bail!("{list}") }
     })?;
     // n3 stops the old tasks when it gets its new assignments.
     eventually("n3's old tasks gone", || {
@@ -90,7 +90,8 @@ fn task_addresses(cluster: &Cluster) -> Result<BTreeMap<String, String>> {
             continue;
         }
         for network in task["NetworksAttachments"].as_array().into_iter().flatten() {
-            for address in network["Addresses"].as_array().into_iter().flatten().filter_map(|a| a.as_str()) {
+            for address in network["Addresses"].as_array().into_iter().flatten().filter_map(|address| address.as_str())
+            {
                 if let Some(other) = owners.insert(address.to_owned(), id.to_owned()) {
                     bail!("tasks {other} and {id} both hold {address}");
                 }

@@ -131,7 +131,9 @@ impl Instruction {
     pub fn expand(&self, escape: char, lookup: Lookup<'_>) -> Result<Self, words::Error> {
         let word = |text: &String| words::expand(text, escape, lookup);
         let all = |texts: &[String]| texts.iter().map(word).collect::<Result<Vec<_>, _>>();
-        let pairs = |pairs: &Pairs| pairs.iter().map(|(n, v)| Ok((word(n)?, word(v)?))).collect::<Result<Pairs, _>>();
+        let pairs = |pairs: &Pairs| {
+            pairs.iter().map(|(name, value)| Ok((word(name)?, word(value)?))).collect::<Result<Pairs, _>>()
+        };
         Ok(match self {
             Self::Add(copy) => Self::Add(copy.expand(escape, lookup)?),
             Self::Copy(copy) => Self::Copy(copy.expand(escape, lookup)?),

@@ -91,8 +91,8 @@ fn directives(text: &str) -> Result<char> {
     for (line, number) in text.lines().zip(1..) {
         let Some((name, value)) = line.trim().strip_prefix('#').and_then(|rest| rest.split_once('=')) else { break };
         let (name, value) = (name.trim().to_ascii_lowercase(), value.trim());
-        let is_name =
-            name.starts_with(|c: char| c.is_ascii_alphabetic()) && name.chars().all(|c| c.is_ascii_alphanumeric());
+        let is_name = name.starts_with(|character: char| character.is_ascii_alphabetic())
+            && name.chars().all(|character| character.is_ascii_alphanumeric());
         if !is_name || value.is_empty() || !["escape", "syntax", "check"].contains(&name.as_str()) {
             break;
         }
@@ -143,7 +143,7 @@ fn heredocs_of(line: &str, escape: char) -> Vec<Heredoc> {
 
 /// Parses the start of a here-document: `<<EOF`, `<<-EOF`, `3<<"EOF"`.
 pub(super) fn heredoc(word: &str) -> Option<Heredoc> {
-    let rest = word.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix("<<")?;
+    let rest = word.trim_start_matches(|character: char| character.is_ascii_digit()).strip_prefix("<<")?;
     let (rest, strip_tabs) = rest.strip_prefix('-').map_or((rest, false), |rest| (rest, true));
     if rest.is_empty() || rest.contains('<') {
         return None;

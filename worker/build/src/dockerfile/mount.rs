@@ -75,7 +75,7 @@ impl Mount {
         let mut mount = Self::default();
         let fields = fields(text);
         let find = |name: &str| {
-            fields.iter().find_map(|field| field.split_once('=').filter(|(n, _)| n.eq_ignore_ascii_case(name)))
+            fields.iter().find_map(|field| field.split_once('=').filter(|(key, _)| key.eq_ignore_ascii_case(name)))
         };
         if let Some((_, kind)) = find("type") {
             mount.kind = match kind.to_ascii_lowercase().as_str() {
@@ -182,7 +182,7 @@ fn fields(text: &str) -> Vec<String> {
 /// `64m`, `1GB`, `4096`.
 fn size(text: &str) -> Option<u64> {
     let text = text.to_ascii_lowercase();
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let digits = text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
     let shift = match text[digits..].trim_end_matches('b').trim_end_matches('i') {
         "" => 0,
         "k" => 10,

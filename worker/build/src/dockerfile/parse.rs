@@ -78,8 +78,9 @@ fn from(rest: &str, flags: &mut Flags, source: &str) -> Result<Stage> {
     };
     let lower = name.map(str::to_ascii_lowercase);
     let valid = |name: &String| {
-        let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_.".contains(c);
-        name.starts_with(|c: char| c.is_ascii_lowercase()) && name.chars().all(allowed)
+        let allowed =
+            |character: char| character.is_ascii_lowercase() || character.is_ascii_digit() || "-_.".contains(character);
+        name.starts_with(|character: char| character.is_ascii_lowercase()) && name.chars().all(allowed)
     };
     if !lower.as_ref().is_none_or(valid) {
         let name = name.unwrap_or_default();
@@ -278,10 +279,12 @@ fn duration(text: &str) -> Result<u64, DurationError> {
     }
     let (mut total, mut rest) = (0.0, text);
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or(DurationError::Malformed)?;
+        let digits = rest
+            .find(|character: char| !character.is_ascii_digit() && character != '.')
+            .ok_or(DurationError::Malformed)?;
         let number: f64 = rest[..digits].parse().map_err(|_| DurationError::Malformed)?;
         rest = &rest[digits..];
-        let end = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
+        let end = rest.find(|character: char| character.is_ascii_digit() || character == '.').unwrap_or(rest.len());
         let (_, unit) = UNITS.iter().find(|(name, _)| *name == &rest[..end]).ok_or(DurationError::Malformed)?;
         total += number * unit;
         rest = &rest[end..];

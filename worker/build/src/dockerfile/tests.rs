@@ -100,7 +100,7 @@ fn words_are_split_after_their_expansion() {
 
 /// A short description of an instruction.
 fn shown(instruction: &Instruction) -> String {
-    let pairs = |pairs: &Pairs| pairs.iter().map(|(n, v)| format!("<{n}={v}>")).collect::<String>();
+    let pairs = |pairs: &Pairs| pairs.iter().map(|(name, value)| format!("<{name}={value}>")).collect::<String>();
     let command = |command: &CommandLine| match command {
         CommandLine::Exec(args) => format!("exec{args:?}"),
         CommandLine::Shell(line) => format!("shell({line})"),
@@ -110,8 +110,11 @@ fn shown(instruction: &Instruction) -> String {
         Instruction::Cmd(line) | Instruction::Entrypoint(line) => command(line),
         Instruction::Run(run) => {
             let script = run.script.as_ref().map(|(name, text)| format!("{name}:{text}")).unwrap_or_default();
-            let mounts: String =
-                run.mounts.iter().map(|m| format!("{:?}@{}", m.kind, m.target.as_deref().unwrap_or("-"))).collect();
+            let mounts: String = run
+                .mounts
+                .iter()
+                .map(|mount| format!("{:?}@{}", mount.kind, mount.target.as_deref().unwrap_or("-")))
+                .collect();
             let network = if run.network == RunNetwork::Default { String::new() } else { format!("{:?}", run.network) };
             let line = if run.script.is_some() { String::new() } else { command(&run.command) };
             format!("{mounts}{network}{line}{script}")
@@ -120,10 +123,13 @@ fn shown(instruction: &Instruction) -> String {
             let inline: String = copy
                 .inline
                 .iter()
-                .map(|h| format!("<<{}{}:{}", h.name, if h.expand { "" } else { "'" }, h.text()))
+                .map(|heredoc| {
+                    format!("<<{}{}:{}", heredoc.name, if heredoc.expand { "" } else { "'" }, heredoc.text())
+                })
                 .collect();
-            let text =
-                |name: &str, value: &Option<String>| value.as_ref().map(|v| format!("{name}={v} ")).unwrap_or_default();
+            let text = |name: &str, value: &Option<String>| {
+                value.as_ref().map(|value| format!("{name}={value} ")).unwrap_or_default()
+            };
             let flags = [
                 text("from", &copy.from),
                 text("chown", &copy.chown),
@@ -137,7 +143,13 @@ fn shown(instruction: &Instruction) -> String {
         }
         Instruction::Arg(args) => args
             .iter()
-            .map(|arg| format!("<{}{}>", arg.name, arg.default.as_ref().map(|d| format!("={d}")).unwrap_or_default()))
+            .map(|arg| {
+                format!(
+                    "<{}{}>",
+                    arg.name,
+                    arg.default.as_ref().map(|default_value| format!("={default_value}")).unwrap_or_default()
+                )
+            })
             .collect(),
         Instruction::Expose(list) | Instruction::Volume(list) | Instruction::Shell(list) => format!("{list:?}"),
         Instruction::Healthcheck(check) => {

@@ -333,7 +333,7 @@ impl<'a> Reader<'a> {
             }
             Some('@' | '*' | '#' | '?' | '-' | '$' | '!') => name.extend(self.chars.next()),
             _ => {
-                while let Some(c) = self.chars.next_if(|c| c.is_alphanumeric() || *c == '_') {
+                while let Some(c) = self.chars.next_if(|character| character.is_alphanumeric() || *character == '_') {
                     name.push(c);
                 }
             }

@@ -100,7 +100,7 @@ impl Drop for Cleanup {
 async fn remove(containers: &Containers, id: &str) -> Result<()> {
     let removed = containers.0.runtime.remove(id).await;
     containers.close_local_sandbox(id).await;
-    removed.map_err(|e| Error::failed("the container of a build step can't be removed", &e))
+    removed.map_err(|error| Error::failed("the container of a build step can't be removed", &error))
 }
 
 impl Containers {
@@ -124,7 +124,7 @@ impl Containers {
         };
         let wanted = self.step_spec(&id, step, netns);
         let runtime = &self.0.runtime;
-        let failed = |e: skep_runtime::Error| match e {
+        let failed = |error: skep_runtime::Error| match error {
             skep_runtime::Error::Failed { reason, .. } => Error::Invalid(reason),
             other => Error::failed("the build step can't be run", &other),
         };
@@ -133,7 +133,7 @@ impl Containers {
         let follow = async {
             let mut lines = runtime.logs(&id).follow(true);
             while let Some(line) = lines.next().await {
-                output(line.map_err(|e| Error::failed("the output of the build step can't be read", &e))?);
+                output(line.map_err(|error| Error::failed("the output of the build step can't be read", &error))?);
             }
             runtime.wait(&id).await.map_err(failed)
         };
@@ -144,7 +144,7 @@ impl Containers {
         if exit.code == 0 {
             let (layer, changes) = (runtime.writable_layer(&id).map_err(failed)?, changes.to_owned());
             let moved = spawn_blocking(move || std::fs::rename(layer, changes)).await?;
-            moved.map_err(|e| Error::failed("the files of the build step can't be kept", &e))?;
+            moved.map_err(|error| Error::failed("the files of the build step can't be kept", &error))?;
         }
         cleanup.run().await?;
         Ok(exit)
@@ -210,7 +210,8 @@ impl Containers {
             network.set_local(|local, publisher| attach::attach(local, publisher, &record, &self.0.networks.local))?;
         }
         let path = network.driver().open_sandbox(id).await;
-        let path = path.map_err(|e| Error::failed("the network namespace of a build step can't be created", &e))?;
+        let path =
+            path.map_err(|error| Error::failed("the network namespace of a build step can't be created", &error))?;
         network.attached(id).await?;
         Ok(path)
     }

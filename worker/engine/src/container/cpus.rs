@@ -12,7 +12,8 @@ const ONLINE: [&str; 2] = ["/sys/devices/system/cpu/online", "/sys/devices/syste
 
 /// Refuses more CPU time than the node has.
 pub(super) fn check_share(nano_cpus: i64) -> Result<()> {
-    let all = std::thread::available_parallelism().map_or(i64::MAX, |n| i64::try_from(n.get()).unwrap_or(i64::MAX));
+    let all =
+        std::thread::available_parallelism().map_or(i64::MAX, |count| i64::try_from(count.get()).unwrap_or(i64::MAX));
     if nano_cpus <= all.saturating_mul(skep_proto::ONE_CPU) {
         return Ok(());
     }

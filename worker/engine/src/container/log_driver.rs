@@ -114,7 +114,8 @@ pub(crate) fn of_container(
     let variables =
         spec.env.iter().filter_map(|entry| entry.split_once('=')).filter(|(name, _)| is_wanted("env", name));
     let field_name = |name: &str| -> String {
-        let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+        let plain =
+            |character: char| if character.is_ascii_alphanumeric() { character.to_ascii_uppercase() } else { '_' };
         match format {
             LogFormat::Gelf => format!("_{name}"),
             LogFormat::Fluentd => name.to_owned(),
@@ -144,7 +145,7 @@ mod tests {
         let options = [("tag", "{{.Name}}/{{.ID}}"), ("labels", "a.b"), ("env", "E")];
         let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let labels: BTreeMap<String, String> =
-            [("a.b", "1"), ("c", "2")].map(|(a, b)| (a.to_owned(), b.to_owned())).into();
+            [("a.b", "1"), ("c", "2")].map(|(key, value)| (key.to_owned(), value.to_owned())).into();
         let record = v1::LocalContainer {
             id: "0123456789abcdef".into(),
             name: "web".into(),
@@ -158,7 +159,7 @@ mod tests {
         };
         let address = || Address::Unix(JOURNAL.into());
         let forward = of_container(&record, &spec, "sha256:1", address());
-        assert_eq!(forward.as_ref().map(|f| f.tag.as_str()), Some("web/0123456789ab"));
+        assert_eq!(forward.as_ref().map(|forward| forward.tag.as_str()), Some("web/0123456789ab"));
         let fields = forward.map(|forward| forward.fields).unwrap_or_default();
         assert_eq!(fields[4..], [("A_B".to_owned(), "1".to_owned()), ("E".to_owned(), "x=y".to_owned())]);
         assert!(of_container(&v1::LocalContainer::default(), &spec, "", address()).is_none());

@@ -31,7 +31,7 @@ impl ContainerLog {
             .logs(container_id)
             .since(time(options.since_ns))
             .until(time(options.until_ns))
-            .tail(options.tail.and_then(|n| usize::try_from(n).ok()))
+            .tail(options.tail.and_then(|count| usize::try_from(count).ok()))
             .account(&options.account)
             .follow(options.follow);
         Self { reader, stdout: options.stdout, stderr: options.stderr, error: None }

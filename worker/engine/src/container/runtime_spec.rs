@@ -101,7 +101,7 @@ impl Containers {
     async fn layers(&self, image: &Image) -> Result<Vec<PathBuf>> {
         let (store, id) = (Arc::clone(&self.0.images), image.id.clone());
         let layers = spawn_blocking(move || store.layers(&id)).await?;
-        layers.map_err(|e| Error::failed(&format!("layers of image {}", image.id), &e))
+        layers.map_err(|error| Error::failed(&format!("layers of image {}", image.id), &error))
     }
 
     /// The address at which a container reaches the node. It belongs to a bridge that exists while the container runs.

@@ -35,7 +35,7 @@ pub(crate) fn free_address(gateway: &Ipv4Net, taken: &BTreeSet<Ipv4Addr>, last: 
     let begin = u32::from(last).saturating_sub(u32::from(gateway.network()));
     // One more candidate than there are taken addresses, the gateway included, is enough.
     let tries = u32::try_from(taken.len()).unwrap_or(u32::MAX).saturating_add(2).min(hosts);
-    let candidates = (0..tries).filter_map(|i| gateway.nth(begin.wrapping_add(i) % hosts + 1));
+    let candidates = (0..tries).filter_map(|attempt| gateway.nth(begin.wrapping_add(attempt) % hosts + 1));
     let free = candidates.into_iter().find(|address| *address != gateway.host() && !taken.contains(address));
     free.ok_or_else(|| Error::Conflict(format!("no free address is left in {}", gateway.trunc())))
 }

@@ -170,7 +170,8 @@ pub(crate) fn restore(
         let network = networks.find(&attachment.network_id)?;
         ipv6_addresses.extend(ipv6::Allocated::of(&network, attachment));
         let address = attachment.address.parse();
-        let address = address.map_err(|e| Error::failed(&format!("the record of container {}", record.name), &e))?;
+        let address =
+            address.map_err(|error| Error::failed(&format!("the record of container {}", record.name), &error))?;
         let mac = attachment.mac.parse().ok();
         let attachment = Attachment { address, mac, link: attachment.link, aliases: names(attachment) };
         attachments.insert(network.id.clone(), attachment);

@@ -77,7 +77,8 @@ impl LocalNetworks {
         if let Some(network) = table.networks.get(reference).or_else(by_name) {
             return Ok(Arc::clone(network));
         }
-        let mut matching = table.networks.values().filter(|n| !reference.is_empty() && n.id.starts_with(reference));
+        let mut matching =
+            table.networks.values().filter(|network| !reference.is_empty() && network.id.starts_with(reference));
         match (matching.next(), matching.next()) {
             (Some(network), None) => Ok(Arc::clone(network)),
             (Some(_), Some(_)) => Err(Error::Invalid(format!("network {reference} is ambiguous"))),
@@ -373,7 +374,11 @@ fn interfaces() -> Vec<(String, Ipv4Net)> {
         if_addrs::IfAddr::V6(_) => None,
     };
     let found = if_addrs::get_if_addrs().unwrap_or_default();
-    found.into_iter().filter(|i| !matches!(i.ip(), IpAddr::V4(ip) if ip.is_loopback())).filter_map(subnet).collect()
+    found
+        .into_iter()
+        .filter(|interface| !matches!(interface.ip(), IpAddr::V4(ip) if ip.is_loopback()))
+        .filter_map(subnet)
+        .collect()
 }
 
 /// Refuses to bind ports to addresses that this node does not have.

@@ -34,7 +34,8 @@ impl Networks {
     /// A name, subnet or option that is not valid or in use.
     pub async fn create(&self, new: NewNetwork) -> Result<Arc<LocalNetwork>> {
         let links = skep_netdrv::links_of_others().await;
-        let links = links.map_err(|e| Error::failed("the network interfaces of this node can't be listed", &e))?;
+        let links =
+            links.map_err(|error| Error::failed("the network interfaces of this node can't be listed", &error))?;
         let network = self.local.create(new, &links)?;
         self.node.set_local(|local, _| self.local.add_named_bridges(local));
         self.observer.network(&network, "", NetworkAction::Create);

@@ -49,11 +49,13 @@ impl SwarmPart {
     /// The service or task that publishes a port of this node.
     fn publisher(&self, protocol: Protocol, port: u16) -> Option<String> {
         let Self::Known(desired) = self else { return None };
-        let publishes = |s: &&Arc<Service>| s.ports.iter().any(|p| (p.protocol, p.published) == (protocol, port));
+        let publishes = |service: &&Arc<Service>| {
+            service.ports.iter().any(|other| (other.protocol, other.published) == (protocol, port))
+        };
         let service = desired.services.values().find(publishes).map(|service| format!("service {}", service.name));
         let publishes = |(id, sandbox): &(&String, &Arc<Sandbox>)| {
             let bound = desired.bound_ports.get(*id).into_iter().flatten().map(|bound| &bound.port);
-            sandbox.host_ports.iter().chain(bound).any(|p| (p.protocol, p.published) == (protocol, port))
+            sandbox.host_ports.iter().chain(bound).any(|other| (other.protocol, other.published) == (protocol, port))
         };
         let task = || desired.attachments.iter().find(publishes);
         service.or_else(|| task().map(|(_, sandbox)| format!("task {}", sandbox.hostname)))
@@ -77,8 +79,12 @@ struct Parts {
 /// Removes ingress ports that a user's container publishes. The container had the port first, or it would not have
 /// started.
 fn yield_ports(desired: &mut Desired, local: &Local) {
-    let taken: BTreeSet<(Protocol, u16)> =
-        local.sandboxes.values().flat_map(|s| &s.host_ports).map(|port| (port.protocol, port.published)).collect();
+    let taken: BTreeSet<(Protocol, u16)> = local
+        .sandboxes
+        .values()
+        .flat_map(|sandbox| &sandbox.host_ports)
+        .map(|port| (port.protocol, port.published))
+        .collect();
     let bound = local.bound_ports.values().flatten();
     let bound: BTreeSet<_> = bound.map(|at| (Some(at.address), at.port.protocol, at.port.published)).collect();
     for service in desired.services.values_mut() {
@@ -260,7 +266,7 @@ impl NodeNetwork {
         let has_balancers = !open_in(&config.run_dir.join("balancers")).is_empty();
         let remains = has_balancers || open_in(&sandboxes).iter().any(|id| !is_local(id));
         let driver = Driver::start(config, desired.subscribe())
-            .map_err(|e| Error::failed("the network of this node can't be managed", &e))?;
+            .map_err(|error| Error::failed("the network of this node can't be managed", &error))?;
         let swarm = if in_swarm && remains { SwarmPart::Unknown } else { SwarmPart::Absent };
         let parts = Mutex::new(Parts { swarm, ..Parts::default() });
         let (addresses, managers, resumes) = (watch::Sender::new(()), watch::Sender::new(None), in_swarm.into());

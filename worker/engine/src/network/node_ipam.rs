@@ -128,7 +128,7 @@ fn add_to_desired(local: &mut Local, record: &LocalContainer, networks: &LocalNe
         if let Some(direct) = shown.direct() {
             check_parent(&direct.parent)?;
         }
-        let address = at.address.parse().map_err(|e| Error::failed("the address of a task", &e))?;
+        let address = at.address.parse().map_err(|error| Error::failed("the address of a task", &error))?;
         attachments.insert(network.id.clone(), Attachment { address, mac: None, link: 0, aliases: Vec::new() });
         local.networks.insert(network.id, Arc::new(shown));
     }

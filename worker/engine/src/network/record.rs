@@ -53,7 +53,7 @@ pub struct NewAddresses {
 
 /// The gateway's address on a network, with the prefix length of the subnet.
 pub(crate) fn gateway_of(network: &LocalNetwork) -> Result<Ipv4Net> {
-    network.gateway.parse().map_err(|e| Error::failed(&format!("the record of network {}", network.name), &e))
+    network.gateway.parse().map_err(|error| Error::failed(&format!("the record of network {}", network.name), &error))
 }
 
 pub(crate) fn shown_ipv6(network: &LocalNetwork) -> Result<Option<skep_net_plan::Ipv6>> {

@@ -75,9 +75,9 @@ impl Bundle {
         };
         let mut names = vec![manifest::LAYOUT_FILE.to_owned(), manifest::INDEX_FILE.to_owned()];
         let blobs = "blobs/sha256";
-        let dir = open(blobs, OFlags::DIRECTORY).map_err(|e| io_at("open", &layout.join(blobs))(e.into()))?;
-        for entry in Dir::new(dir).map_err(|e| io_at("read", &layout.join(blobs))(e.into()))? {
-            let entry = entry.map_err(|e| io_at("read", &layout.join(blobs))(e.into()))?;
+        let dir = open(blobs, OFlags::DIRECTORY).map_err(|error| io_at("open", &layout.join(blobs))(error.into()))?;
+        for entry in Dir::new(dir).map_err(|error| io_at("read", &layout.join(blobs))(error.into()))? {
+            let entry = entry.map_err(|error| io_at("read", &layout.join(blobs))(error.into()))?;
             members.spend(1)?;
             match entry.file_name().to_str() {
                 Ok(name) if name != "." && name != ".." => names.push(format!("{blobs}/{name}")),

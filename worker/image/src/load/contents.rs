@@ -53,7 +53,8 @@ impl ArchiveImages<'_> {
         let file = self.bundle.require(INDEX_FILE)?;
         let index: Index = parse(&file.document(self.limits.json_bytes)?, INDEX_FILE)?;
         let architecture = host_architecture();
-        let fitting: Vec<&Descriptor> = index.manifests.iter().filter(|d| d.runs_on(architecture)).collect();
+        let fitting: Vec<&Descriptor> =
+            index.manifests.iter().filter(|descriptor| descriptor.runs_on(architecture)).collect();
         if fitting.is_empty() && !index.manifests.is_empty() {
             return Err(no_platform(&index.manifests, architecture));
         }

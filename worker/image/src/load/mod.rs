@@ -451,7 +451,7 @@ pub(crate) fn parse<T: DeserializeOwned>(document: &[u8], what: &str) -> Result<
 
 /// Shortens text of an archive for error messages, and removes control characters.
 pub(crate) fn shorten(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(200).collect()
+    text.chars().filter(|character| !character.is_control()).take(200).collect()
 }
 
 /// Writes a new document to the staging directory.

@@ -72,7 +72,7 @@ impl Reference {
         if domain == DEFAULT_DOMAIN && looks_like_id(short) {
             return Err(ParseError::LooksLikeId(shown()));
         }
-        if path.bytes().any(|b| b.is_ascii_uppercase()) {
+        if path.bytes().any(|byte| byte.is_ascii_uppercase()) {
             return Err(ParseError::Uppercase(shown()));
         }
         if !valid_domain(domain) {
@@ -226,32 +226,32 @@ fn valid_domain(domain: &str) -> bool {
     };
     let label = |label: &str| {
         !label.is_empty()
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
     let port_ok = port.is_empty()
-        || port
-            .strip_prefix(':')
-            .is_some_and(|p| !p.is_empty() && p.len() <= 5 && p.bytes().all(|b| b.is_ascii_digit()));
+        || port.strip_prefix(':').is_some_and(|digits| {
+            !digits.is_empty() && digits.len() <= 5 && digits.bytes().all(|byte| byte.is_ascii_digit())
+        });
     port_ok && host.split('.').all(label)
 }
 
 /// Runs of lowercase letters and digits, joined by one `.`, one or two `_`, or any number of `-`.
 fn valid_path_component(component: &str) -> bool {
-    let alnum = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9');
+    let alnum = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9');
     let bytes = component.as_bytes();
     let ends_ok = bytes.first().copied().is_some_and(alnum) && bytes.last().copied().is_some_and(alnum);
     ends_ok
         && bytes
-            .split(|b| alnum(*b))
+            .split(|byte| alnum(*byte))
             .filter(|run| !run.is_empty())
-            .all(|run| matches!(run, b"." | b"_" | b"__") || run.iter().all(|b| *b == b'-'))
+            .all(|run| matches!(run, b"." | b"_" | b"__") || run.iter().all(|byte| *byte == b'-'))
 }
 
 fn valid_tag(tag: &str) -> bool {
-    let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
+    let word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     tag.len() <= TAG_MAX
         && tag.bytes().next().is_some_and(word)
-        && tag.bytes().all(|b| word(b) || b == b'.' || b == b'-')
+        && tag.bytes().all(|byte| word(byte) || byte == b'.' || byte == b'-')
 }

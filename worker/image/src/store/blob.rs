@@ -199,7 +199,7 @@ impl Blobs {
             let path = entry.map_err(io_at("read", &self.dir))?.path();
             let hex = path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
             if !keep(hex) {
-                let bytes = fs::metadata(&path).map_or(0, |m| m.len());
+                let bytes = fs::metadata(&path).map_or(0, |metadata| metadata.len());
                 fs::remove_file(&path).map_err(io_at("remove", &path))?;
                 removed = (removed.0 + 1, removed.1 + bytes);
             }

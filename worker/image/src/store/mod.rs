@@ -407,7 +407,7 @@ impl Store {
 
     fn find_prefix(&self, text: &str) -> Result<Digest> {
         let prefix = text.strip_prefix("sha256:").unwrap_or(text);
-        if prefix.is_empty() || !prefix.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) {
+        if prefix.is_empty() || !prefix.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
             return Err(Error::NotFound(text.to_owned()));
         }
         let mut fitting: Vec<Digest> = self.ids()?.into_iter().filter(|id| id.hex().starts_with(prefix)).collect();

@@ -63,7 +63,8 @@ impl Store {
                 if let Some(user) = user {
                     return conflict(format!("container {user} uses it; remove the container first"));
                 }
-                let tags: Vec<String> = all.iter().filter(|name| !name.contains('@')).map(|n| familiar(n)).collect();
+                let tags: Vec<String> =
+                    all.iter().filter(|name| !name.contains('@')).map(|name| familiar(name)).collect();
                 if tags.len() > 1 && !force {
                     return conflict(format!(
                         "it has several names ({}); use force to remove them all",

@@ -157,7 +157,7 @@ impl<R: Read> TarReader<R> {
             }
         }
         self.offset += filled as u64;
-        let end = filled == 0 || (filled == BLOCK && block.iter().all(|b| *b == 0));
+        let end = filled == 0 || (filled == BLOCK && block.iter().all(|byte| *byte == 0));
         if end && extended.bytes > 0 {
             return Err(Error::Truncated("after an extended header"));
         }
@@ -173,7 +173,7 @@ impl<R: Read> TarReader<R> {
             return Ok(None);
         }
         let bytes = header.as_bytes();
-        let sum: u32 = bytes[..148].iter().chain(&bytes[156..]).map(|b| u32::from(*b)).sum::<u32>() + 8 * 0x20;
+        let sum: u32 = bytes[..148].iter().chain(&bytes[156..]).map(|byte| u32::from(*byte)).sum::<u32>() + 8 * 0x20;
         if header.cksum().ok() != Some(sum) {
             return Err(self.damaged("the checksum does not match; this is no tar archive, or a damaged one"));
         }
@@ -181,7 +181,7 @@ impl<R: Read> TarReader<R> {
     }
 
     fn read_extended(&mut self, header: &Header, used: &mut u64) -> Result<Vec<u8>, Error> {
-        let size = header.entry_size().map_err(|e| self.damaged(e.to_string()))?;
+        let size = header.entry_size().map_err(|error| self.damaged(error.to_string()))?;
         let limit = self.options.header_bytes;
         *used = used.saturating_add(size).saturating_add(BLOCK as u64);
         if *used > limit {
@@ -204,14 +204,14 @@ impl<R: Read> TarReader<R> {
 
     fn entry(&mut self, header: &Header, extended: Extended) -> Result<Entry, Error> {
         let path = extended.long_path.unwrap_or_else(|| header.path_bytes().into_owned());
-        let link = extended.long_link.or_else(|| header.link_name_bytes().map(|l| l.into_owned()));
-        let number = |field: io::Result<u64>| field.map_err(|e| self.damaged(e.to_string()));
+        let link = extended.long_link.or_else(|| header.link_name_bytes().map(|link| link.into_owned()));
+        let number = |field: io::Result<u64>| field.map_err(|error| self.damaged(error.to_string()));
         let id = |value: u64| u32::try_from(value).map_err(|_| self.damaged("an owner's id is out of range"));
         let mut entry = Entry {
             kind: EntryKind::File,
             path,
             link: link.unwrap_or_default(),
-            mode: header.mode().map_err(|e| self.damaged(e.to_string()))? & 0o7777,
+            mode: header.mode().map_err(|error| self.damaged(error.to_string()))? & 0o7777,
             uid: id(number(header.uid())?)?,
             gid: id(number(header.gid())?)?,
             mtime: (i64::try_from(number(header.mtime())?).unwrap_or(0), 0),
@@ -240,7 +240,7 @@ impl<R: Read> TarReader<R> {
         };
         if matches!(entry.kind, EntryKind::CharDevice | EntryKind::BlockDevice) {
             let part = |field: io::Result<Option<u32>>| {
-                field.map(Option::unwrap_or_default).map_err(|e| self.damaged(e.to_string()))
+                field.map(Option::unwrap_or_default).map_err(|error| self.damaged(error.to_string()))
             };
             entry.device = (part(header.device_major())?, part(header.device_minor())?);
         }
@@ -273,7 +273,7 @@ impl<R: Read> Read for TarReader<R> {
 }
 
 fn strip_nul(mut name: Vec<u8>) -> Vec<u8> {
-    if let Some(end) = name.iter().position(|b| *b == 0) {
+    if let Some(end) = name.iter().position(|byte| *byte == 0) {
         name.truncate(end);
     }
     name

@@ -4,10 +4,10 @@
 pub(super) fn records(mut data: &[u8]) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     let mut records = Vec::new();
     while !data.is_empty() && data[0] != 0 {
-        let space = data.iter().take(20).position(|b| *b == b' ')?;
+        let space = data.iter().take(20).position(|byte| *byte == b' ')?;
         let length: usize = number(&data[..space])?;
         let record = data.get(space + 1..length)?.strip_suffix(b"\n")?;
-        let equals = record.iter().position(|b| *b == b'=')?;
+        let equals = record.iter().position(|byte| *byte == b'=')?;
         records.push((record[..equals].to_vec(), record[equals + 1..].to_vec()));
         data = &data[length..];
     }
@@ -17,7 +17,7 @@ pub(super) fn records(mut data: &[u8]) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
 /// Parses a decimal number without a sign.
 pub(super) fn number<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
     let text = std::str::from_utf8(text).ok()?;
-    if text.is_empty() || !text.bytes().all(|b| b.is_ascii_digit()) { None } else { text.parse().ok() }
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) { None } else { text.parse().ok() }
 }
 
 /// Parses seconds with an optional sign and fraction. Returns (seconds, nanoseconds).
@@ -26,7 +26,7 @@ pub(super) fn time(text: &[u8]) -> Option<(i64, u32)> {
         Some(rest) => (true, rest),
         None => (false, text),
     };
-    let dot = text.iter().position(|b| *b == b'.');
+    let dot = text.iter().position(|byte| *byte == b'.');
     let (whole, fraction) = text.split_at(dot.unwrap_or(text.len()));
     let seconds: i64 = number(whole)?;
     let mut nanos = 0;
@@ -35,7 +35,7 @@ pub(super) fn time(text: &[u8]) -> Option<(i64, u32)> {
         return None;
     }
     for at in 0..9 {
-        nanos = nanos * 10 + u32::from(digits.get(at).map_or(0, |d| d - b'0'));
+        nanos = nanos * 10 + u32::from(digits.get(at).map_or(0, |digit| digit - b'0'));
     }
     match (negative, nanos) {
         (false, _) => Some((seconds, nanos)),

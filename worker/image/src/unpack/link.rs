@@ -22,7 +22,7 @@ impl Unpacker<'_> {
         whole: &[u8],
         entry: &Entry,
     ) -> Result<(), Error> {
-        let target = EntryPath::parse(&entry.link, self.limits).map_err(|e| bad_path(&entry.link, e))?;
+        let target = EntryPath::parse(&entry.link, self.limits).map_err(|error| bad_path(&entry.link, error))?;
         if target.is_root() {
             return Err(refused(&entry.path, "a hard link to the root"));
         }
@@ -38,7 +38,7 @@ impl Unpacker<'_> {
             return self.link_below(parent, path, whole, entry, &target);
         };
         let existing = tree::lookup(parent, &path.name).map_err(io_error("look up", whole))?;
-        if existing.is_some_and(|e| (e.st_dev, e.st_ino) == (stat.st_dev, stat.st_ino)) {
+        if existing.is_some_and(|existing| (existing.st_dev, existing.st_ino) == (stat.st_dev, stat.st_ino)) {
             return Ok(());
         }
         self.remove_existing(parent, &path.name, whole, false)?;

@@ -196,9 +196,9 @@ impl<'a> Unpacker<'a> {
     }
 
     fn place(&mut self, entry: &Entry, payload: &mut impl Read) -> Result<(), Error> {
-        let path = EntryPath::parse(&entry.path, self.limits).map_err(|e| bad_path(&entry.path, e))?;
+        let path = EntryPath::parse(&entry.path, self.limits).map_err(|error| bad_path(&entry.path, error))?;
         let meaning = if self.plain { Ok(NameKind::Entry) } else { path.meaning() };
-        let meaning = meaning.map_err(|e| bad_path(&entry.path, e))?;
+        let meaning = meaning.map_err(|error| bad_path(&entry.path, error))?;
         if meaning == NameKind::Ignored {
             return Ok(());
         }
@@ -248,7 +248,7 @@ impl<'a> Unpacker<'a> {
         }
         let mut current = self.tree.directory(b"").map_err(io_error("open the directory", b""))?;
         let mut end = 0;
-        for part in path.split(|b| *b == b'/') {
+        for part in path.split(|byte| *byte == b'/') {
             end += part.len() + usize::from(end > 0);
             let prefix = &path[..end];
             current = match self.tree.directory(prefix) {
@@ -269,7 +269,7 @@ impl<'a> Unpacker<'a> {
         self.budgets.entries.spend(1)?;
         let fd = new_directory(parent, name, path)?;
         let like = self.parents.directory(path);
-        let (mode, uid, gid) = like.map_or((0o755, 0, 0), |s| (s.st_mode & 0o7777, s.st_uid, s.st_gid));
+        let (mode, uid, gid) = like.map_or((0o755, 0, 0), |stat| (stat.st_mode & 0o7777, stat.st_uid, stat.st_gid));
         set_owner(fd.as_fd(), uid, gid, path)?;
         fchmod(&fd, Mode::from_raw_mode(mode)).map_err(io_error("set the mode of", path))?;
         Ok(fd)
@@ -361,7 +361,7 @@ impl<'a> Unpacker<'a> {
         let mut left = entry.size;
         while left > 0 {
             self.check_room(&file, whole, left)?;
-            let read = payload.read(&mut self.buffer).map_err(|e| tar_error(tarstream::Error::Read(e)))?;
+            let read = payload.read(&mut self.buffer).map_err(|error| tar_error(tarstream::Error::Read(error)))?;
             // The reader returns an error if the archive ends early.
             if read == 0 {
                 break;

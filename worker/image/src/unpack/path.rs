@@ -41,7 +41,7 @@ impl EntryPath {
     /// Parses a path in an archive. A leading `/` means the layer's root.
     pub(super) fn parse(raw: &[u8], limits: &Limits) -> Result<Self, PathError> {
         let mut parts: Vec<&[u8]> = Vec::new();
-        for part in raw.split(|b| *b == b'/') {
+        for part in raw.split(|byte| *byte == b'/') {
             match part {
                 b"" | b"." => {}
                 b".." => return Err(PathError::Upwards),
@@ -89,8 +89,9 @@ mod tests {
     fn paths_are_relative_to_the_root_and_never_lead_up() {
         let limits = Limits { depth: 3, name_bytes: 5, ..Limits::default() };
         let parse = |raw: &str| {
-            EntryPath::parse(raw.as_bytes(), &limits)
-                .map(|p| format!("{}|{}", String::from_utf8_lossy(&p.parent), String::from_utf8_lossy(&p.name)))
+            EntryPath::parse(raw.as_bytes(), &limits).map(|path| {
+                format!("{}|{}", String::from_utf8_lossy(&path.parent), String::from_utf8_lossy(&path.name))
+            })
         };
         for (raw, expected) in [
             ("", "|"),

@@ -143,7 +143,7 @@ fn decompression_bombs_exceed_the_limits() {
     let big = Layer::new().file("big", &zeros).tar();
     let mut padded = Layer::new().file("small", b"x").tar();
     padded.resize(8 << 20, 0);
-    let many = (0..200).fold(Layer::new(), |layer, n| layer.file(&format!("f{n}"), b"")).tar();
+    let many = (0..200).fold(Layer::new(), |layer, number| layer.file(&format!("f{number}"), b"")).tar();
     let deep = Layer::new().file(&("d/".repeat(60) + "f"), b"").tar();
     let long = Layer::new().file(&"n".repeat(256), b"").tar();
     let header = Layer::new().pax(&[("comment", &[b'c'; 9000])]).file("f", b"").tar();

@@ -124,7 +124,7 @@ pub fn docker_save(layers: &[Vec<u8>], tags: &[&str]) -> Vec<u8> {
 pub fn docker_save_with(config: &Value, layers: &[Vec<u8>], tags: &[&str]) -> Vec<u8> {
     let config = serde_json::to_vec(config).unwrap();
     let name = format!("{}.json", Digest::of(&config).hex());
-    let names: Vec<String> = (0..layers.len()).map(|n| format!("{n}/layer.tar")).collect();
+    let names: Vec<String> = (0..layers.len()).map(|index| format!("{index}/layer.tar")).collect();
     let manifest = json!([{"Config": name, "RepoTags": tags, "Layers": names}]);
     let mut tar = Layer::new().file(&name, &config);
     for (name, layer) in names.iter().zip(layers) {

@@ -27,7 +27,7 @@ fn untagged(removed: &[Removed]) -> Vec<&str> {
 #[test]
 fn images_are_found_by_tag_digest_and_beginning_of_the_id() {
     let place = TestStore::new();
-    let ids: Vec<String> = (0..20).map(|n| load(&place, &n.to_string(), &[&format!("x:{n}")])).collect();
+    let ids: Vec<String> = (0..20).map(|number| load(&place, &number.to_string(), &[&format!("x:{number}")])).collect();
     assert_eq!(place.store.list().unwrap().len(), 20);
     for (n, id) in ids.iter().enumerate() {
         let image = place.store.resolve(&format!("docker.io/library/x:{n}")).unwrap();
@@ -37,7 +37,8 @@ fn images_are_found_by_tag_digest_and_beginning_of_the_id() {
         }
     }
     // Of twenty ids, at least two start with the same digit.
-    let shared = ids.iter().map(|id| &id[7..8]).find(|d| ids.iter().filter(|id| &id[7..8] == *d).count() > 1).unwrap();
+    let shared =
+        ids.iter().map(|id| &id[7..8]).find(|digit| ids.iter().filter(|id| &id[7..8] == *digit).count() > 1).unwrap();
     match place.store.resolve(shared).unwrap_err() {
         Error::Ambiguous { candidates, .. } => {
             assert!(candidates.len() > 1 && candidates[0].starts_with("sha256:"))
@@ -91,7 +92,7 @@ fn removing_the_last_name_removes_the_image_and_its_own_layers() {
     let removed = place.store.remove("b", false, &none);
     assert!(matches!(removed, Err(Error::NotFound(_))));
     let removed = place.store.remove("b:1", false, &none).unwrap();
-    let deleted = removed.iter().filter(|r| matches!(r, Removed::Deleted(_))).count();
+    let deleted = removed.iter().filter(|removed| matches!(removed, Removed::Deleted(_))).count();
     assert_eq!(deleted, 2, "the image and its own layer, not the shared one: {removed:?}");
     assert!(removed.contains(&Removed::Deleted(a)));
     assert_eq!(place.store.layers(&c).unwrap().len(), 2);
@@ -126,7 +127,7 @@ fn used_images_and_layers_are_kept() {
     assert!(matches!(place.store.remove(&id, true, &used), Err(Error::Conflict { .. })));
     assert_eq!(place.store.resolve("a:1").unwrap().id, id);
     let removed = place.store.remove("a:1", true, &used).unwrap();
-    assert!(removed.iter().all(|r| matches!(r, Removed::Untagged(_))));
+    assert!(removed.iter().all(|removed| matches!(removed, Removed::Untagged(_))));
     assert_eq!(place.store.layers(&id).unwrap().len(), 2);
     place.store.remove(&id, false, &HashMap::new()).unwrap();
     assert_eq!(place.left(), Vec::<String>::new());

@@ -69,7 +69,8 @@ fn probe() -> io::Result<()> {
     // Fails with EROFS on the read-only mount, but would succeed on a writable one: detects CVE-2019-5736.
     for (name, path) in [("chmod_own_exe", "/proc/self/exe"), ("chmod_init_exe", "/proc/1/exe")] {
         let done = std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755));
-        let result = done.as_ref().err().and_then(io::Error::raw_os_error).map_or("ok".to_owned(), |n| n.to_string());
+        let result =
+            done.as_ref().err().and_then(io::Error::raw_os_error).map_or("ok".to_owned(), |code| code.to_string());
         writeln!(out, "{name} {result}")?;
     }
     let mut say = |name: &str, result: i64| {

@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn categories_are_different() {
-        let ids: Vec<String> = (0..1000).map(|n| level(&format!("container{n}"))).collect();
+        let ids: Vec<String> = (0..1000).map(|number| level(&format!("container{number}"))).collect();
         for level in &ids {
             let (first, second) = level.strip_prefix("s0:c").and_then(|both| both.split_once(",c")).unwrap_or_default();
             let number = |text: &str| text.parse::<u64>().unwrap_or(CATEGORIES);

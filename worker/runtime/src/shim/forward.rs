@@ -344,6 +344,6 @@ mod tests {
         drop(forwarder);
         let seen = reader.join().unwrap();
         let lines: Vec<&str> = seen.lines().collect();
-        assert!(lines.len() < 50_000 && lines[..lines.len() - 1].iter().all(|l| l.starts_with("<30>1 t h t ")));
+        assert!(lines.len() < 50_000 && lines[..lines.len() - 1].iter().all(|line| line.starts_with("<30>1 t h t ")));
     }
 }

@@ -572,7 +572,7 @@ fn start_loopback() -> io::Result<()> {
 /// The `thermal_throttle` directories below `cpus`.
 fn throttle_counters(cpus: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(cpus) else { return Vec::new() };
-    let numbered = |name: &str| name.strip_prefix("cpu").is_some_and(|n| n.parse::<u32>().is_ok());
+    let numbered = |name: &str| name.strip_prefix("cpu").is_some_and(|number| number.parse::<u32>().is_ok());
     let mut out: Vec<PathBuf> = entries
         .flatten()
         .filter(|entry| entry.file_name().to_str().is_some_and(numbered))

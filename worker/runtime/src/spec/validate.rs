@@ -32,8 +32,8 @@ pub enum Error {
 /// Whether `id` is a valid container id. Ids are used as names of files and cgroups.
 pub fn valid_id(id: &str) -> bool {
     (1..=128).contains(&id.len())
-        && id.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && id.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
+        && id.starts_with(|character: char| character.is_ascii_alphanumeric())
+        && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
 
 impl ContainerSpec {
@@ -94,11 +94,17 @@ impl ContainerSpec {
             ));
         }
         if self.names.hostname.len() > rules::MAX_HOSTNAME
-            || self.names.hostname.chars().any(|c| c.is_whitespace() || c.is_control() || c == '/')
+            || self
+                .names
+                .hostname
+                .chars()
+                .any(|character| character.is_whitespace() || character.is_control() || character == '/')
         {
             return Err(field("hostname", &self.names.hostname, "at most 64 characters without spaces"));
         }
-        let broken = |text: &String| text.is_empty() || text.chars().any(|c| c.is_whitespace() || c.is_control());
+        let broken = |text: &String| {
+            text.is_empty() || text.chars().any(|character| character.is_whitespace() || character.is_control())
+        };
         for (ip, names) in &self.names.hosts {
             if broken(ip) || names.is_empty() || names.iter().any(broken) {
                 return Err(field("hosts", ip, "an address and at least one name, without spaces"));
@@ -150,7 +156,7 @@ impl ContainerSpec {
             if normalize(&device.target).is_none_or(|target| !rules::is_mount_target(&target)) {
                 return Err(field("device target", &target, "must be an absolute path, usually in /dev"));
             }
-            if device.access.is_empty() || !device.access.chars().all(|c| "rwm".contains(c)) {
+            if device.access.is_empty() || !device.access.chars().all(|character| "rwm".contains(character)) {
                 return Err(field("device access", &device.access, "use r, w and m"));
             }
         }
@@ -234,32 +240,32 @@ mod tests {
         type Spoil = fn(&mut ContainerSpec);
         let bind = |target: &str| Mount::bind("/a", target, false);
         let table: Vec<(&str, Spoil)> = vec![
-            ("empty id", |s| s.id.clear()),
-            ("slash in id", |s| s.id = "a/b".into()),
-            ("dots", |s| s.id = "..".into()),
-            ("no program", |s| s.process.args.clear()),
-            ("empty program", |s| s.process.args = vec![String::new()]),
-            ("nul", |s| s.process.args.push("a\0b".into())),
-            ("nameless env", |s| s.process.env.push("=x".into())),
-            ("relative cwd", |s| s.process.cwd = "work".into()),
-            ("cwd by descriptor", |s| s.process.cwd = "/proc/self/fd/7".into()),
-            ("cwd by detour", |s| s.process.cwd = "/a/../proc/self/fd/7".into()),
-            ("no layer", |s| s.filesystem.layers.clear()),
-            ("relative layer", |s| s.filesystem.layers.push("x".into())),
-            ("capability", |s| s.security.cap_add.push("FLY".into())),
-            ("host sysctl", |s| s.security.sysctls.push(("kernel.core_pattern".into(), "|x".into()))),
-            ("sysctl escape", |s| s.security.sysctls.push(("net./../kernel/x".into(), "1".into()))),
-            ("tiny memory", |s| s.resources.memory_bytes = Some(4096)),
-            ("swap without memory", |s| s.resources.memory_swap = Some(1 << 30)),
-            ("no cpu", |s| s.resources.nano_cpus = Some(0)),
-            ("oom score", |s| s.process.oom_score_adj = 1001),
-            ("log", |s| s.log.max_files = 0),
-            ("ulimit", |s| s.process.ulimits.push(Ulimit { name: "speed".into(), soft: 1, hard: 1 })),
-            ("ulimit order", |s| s.process.ulimits.push(Ulimit { name: "nofile".into(), soft: 2, hard: 1 })),
-            ("device rule", |s| s.security.device_rules.push("c 1:3".into())),
-            ("device access", |s| s.security.devices.push(Device { access: "x".into(), ..Device::default() })),
-            ("signal", |s| s.process.stop_signal = "SIGNOPE".into()),
-            ("hosts line", |s| s.names.hosts.push(("1.2.3.4".into(), vec!["a\n6.6.6.6 b".into()]))),
+            ("empty id", |spec| spec.id.clear()),
+            ("slash in id", |spec| spec.id = "a/b".into()),
+            ("dots", |spec| spec.id = "..".into()),
+            ("no program", |spec| spec.process.args.clear()),
+            ("empty program", |spec| spec.process.args = vec![String::new()]),
+            ("nul", |spec| spec.process.args.push("a\0b".into())),
+            ("nameless env", |spec| spec.process.env.push("=x".into())),
+            ("relative cwd", |spec| spec.process.cwd = "work".into()),
+            ("cwd by descriptor", |spec| spec.process.cwd = "/proc/self/fd/7".into()),
+            ("cwd by detour", |spec| spec.process.cwd = "/a/../proc/self/fd/7".into()),
+            ("no layer", |spec| spec.filesystem.layers.clear()),
+            ("relative layer", |spec| spec.filesystem.layers.push("x".into())),
+            ("capability", |spec| spec.security.cap_add.push("FLY".into())),
+            ("host sysctl", |spec| spec.security.sysctls.push(("kernel.core_pattern".into(), "|x".into()))),
+            ("sysctl escape", |spec| spec.security.sysctls.push(("net./../kernel/x".into(), "1".into()))),
+            ("tiny memory", |spec| spec.resources.memory_bytes = Some(4096)),
+            ("swap without memory", |spec| spec.resources.memory_swap = Some(1 << 30)),
+            ("no cpu", |spec| spec.resources.nano_cpus = Some(0)),
+            ("oom score", |spec| spec.process.oom_score_adj = 1001),
+            ("log", |spec| spec.log.max_files = 0),
+            ("ulimit", |spec| spec.process.ulimits.push(Ulimit { name: "speed".into(), soft: 1, hard: 1 })),
+            ("ulimit order", |spec| spec.process.ulimits.push(Ulimit { name: "nofile".into(), soft: 2, hard: 1 })),
+            ("device rule", |spec| spec.security.device_rules.push("c 1:3".into())),
+            ("device access", |spec| spec.security.devices.push(Device { access: "x".into(), ..Device::default() })),
+            ("signal", |spec| spec.process.stop_signal = "SIGNOPE".into()),
+            ("hosts line", |spec| spec.names.hosts.push(("1.2.3.4".into(), vec!["a\n6.6.6.6 b".into()]))),
         ];
         for (what, spoil) in table {
             let mut spec = good();

@@ -383,6 +383,8 @@ impl Workloads {
 
 /// The name of a cgroup. `text` may come from a label.
 fn component(prefix: &str, text: &str) -> String {
-    let plain = text.chars().map(|c| if c.is_ascii_alphanumeric() || "-.".contains(c) { c } else { '_' });
+    let plain = text
+        .chars()
+        .map(|character| if character.is_ascii_alphanumeric() || "-.".contains(character) { character } else { '_' });
     prefix.chars().chain(plain.take(200)).collect()
 }

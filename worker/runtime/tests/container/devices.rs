@@ -43,7 +43,9 @@ async fn rules_limit_the_access_to_devices() -> Result<()> {
         ("c 62 1", "<", denied),
         ("b 63 1", "<>", allowed),
     ];
-    let open = |(n, (device, redirection, _))| format!("mknod /{n} {device} || exit; true 2>&1 3{redirection}/{n}");
+    let open = |(index, (device, redirection, _))| {
+        format!("mknod /{index} {device} || exit; true 2>&1 3{redirection}/{index}")
+    };
     let mut spec = fixture.shell("rules", &rows.into_iter().enumerate().map(open).collect::<Vec<_>>().join("\n"));
     spec.security.device_rules = ["c 60:1 r", "c 60:3 r", "c 60:3 w", "c 61:* w", "b 63:1 rw"].map(Into::into).into();
     let (_, lines) = fixture.run(&spec).await?;

@@ -94,7 +94,8 @@ async fn written_values_match_the_request() -> Result<()> {
             let path = base.join(fixture.group(id)).join(id).join(file);
             std::fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
         };
-        let number = |text: Option<String>| text.and_then(|text| text.parse::<i64>().ok()).filter(|n| *n < 1 << 60);
+        let number =
+            |text: Option<String>| text.and_then(|text| text.parse::<i64>().ok()).filter(|limit| *limit < 1 << 60);
         let (limit, swap_file, quota) = if unified() {
             ("memory.max", "memory.swap.max", group("cpu", "cpu.max"))
         } else {

@@ -155,7 +155,7 @@ fn selinux(tree: &mut Tree) -> Result<()> {
     let Some(compiler) = fetched(POLICY_COMPILER) else { return Ok(()) };
     let directory = tempfile::tempdir()?;
     let [source, policy] = ["policy.cil", "policy"].map(|name| directory.path().join(name));
-    let categories: Vec<String> = (0..1024).map(|n| format!("c{n}")).collect();
+    let categories: Vec<String> = (0..1024).map(|number| format!("c{number}")).collect();
     let declared: String = categories.iter().map(|category| format!("(category {category})\n")).collect();
     let order = format!("(categoryorder ({}))\n", categories.join(" "));
     std::fs::write(&source, [include_str!("vm/policy.cil"), &declared, &order].concat())?;

@@ -89,7 +89,7 @@ impl PrivilegeFlags {
 /// Parses `/dev/fuse[:/dev/other][:rwm]`.
 fn device(text: &str) -> DeviceMapping {
     let parts: Vec<&str> = text.split(':').collect();
-    let is_access = |part: &str| !part.is_empty() && part.chars().all(|c| "rwm".contains(c));
+    let is_access = |part: &str| !part.is_empty() && part.chars().all(|character| "rwm".contains(character));
     let [path_on_host, path_in_container, cgroup_permissions] = match parts[..] {
         [source, second] if is_access(second) => [source, source, second],
         [source, target] => [source, target, "rwm"],

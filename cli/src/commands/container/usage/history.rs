@@ -164,8 +164,11 @@ fn values(readings: &[Reading], metric: Metric) -> Vec<(i64, f64)> {
         let seconds = f64::from(after.at) - f64::from(before.at);
         let grown = |counter: fn(&Reading) -> u64| counter(after).saturating_sub(counter(before)) as f64 / seconds;
         // Nanoseconds of CPU time in a second, in percent.
-        let rate =
-            if metric == Metric::Cpu { grown(|r| r.cpu_ns) / 1e7 } else { grown(|r| r.received) + grown(|r| r.sent) };
+        let rate = if metric == Metric::Cpu {
+            grown(|reading| reading.cpu_ns) / 1e7
+        } else {
+            grown(|reading| reading.received) + grown(|reading| reading.sent)
+        };
         (seconds > 0.0).then(|| (after.at.into(), rate))
     });
     rates.collect()
@@ -177,10 +180,10 @@ mod tests {
 
     /// A container that has run for some half minutes, and used more and more.
     fn container(name: &str, service: &str, node: &str, count: u32, step: u64) -> ContainerUsage {
-        let readings = (0..count).map(|n| {
-            let (at, n) = (3600 - (count - 1 - n) * 30, u64::from(n));
-            let cpu_ns = step * n * (n + 1) / 2 * 30_000_000;
-            Reading { at, cpu_ns, memory: (n + 1) * step * 1_000_000, received: n * 30_000 * step, sent: 0 }
+        let readings = (0..count).map(|index| {
+            let (at, index) = (3600 - (count - 1 - index) * 30, u64::from(index));
+            let cpu_ns = step * index * (index + 1) / 2 * 30_000_000;
+            Reading { at, cpu_ns, memory: (index + 1) * step * 1_000_000, received: index * 30_000 * step, sent: 0 }
         });
         ContainerUsage {
             name: name.to_owned(),

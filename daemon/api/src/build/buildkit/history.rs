@@ -146,7 +146,7 @@ impl Steps {
     fn count(messages: &[StatusResponse]) -> Self {
         // The last message about a step has its result.
         let steps: BTreeMap<_, _> =
-            messages.iter().flat_map(|message| &message.vertexes).map(|v| (&v.digest, v)).collect();
+            messages.iter().flat_map(|message| &message.vertexes).map(|vertex| (&vertex.digest, vertex)).collect();
         steps.values().fold(Self::default(), |count, step| Self {
             total: count.total + 1,
             completed: count.completed + i32::from(step.completed.is_some() && step.error.is_empty()),

@@ -103,13 +103,13 @@ fn now_ns() -> i64 {
 impl State {
     fn meta(&mut self, old: Option<&v1::Meta>) -> Option<v1::Meta> {
         self.version += 1;
-        let created_ns = old.map_or_else(now_ns, |m| m.created_ns);
+        let created_ns = old.map_or_else(now_ns, |meta| meta.created_ns);
         Some(v1::Meta { version: self.version, created_ns, updated_ns: now_ns(), spec_index: 0 })
     }
 }
 
 fn annotations_name(annotations: Option<&v1::Annotations>) -> String {
-    annotations.map(|a| a.name.clone()).unwrap_or_default()
+    annotations.map(|annotations| annotations.name.clone()).unwrap_or_default()
 }
 
 /// Resolves a reference to an id: a full id, a name or a unique prefix.
@@ -133,7 +133,7 @@ fn find<T>(
 }
 
 fn fresh(version: u64, meta: Option<&v1::Meta>) -> Result<(), Status> {
-    let current = meta.map_or(0, |m| m.version);
+    let current = meta.map_or(0, |meta| meta.version);
     if version == current {
         Ok(())
     } else {
@@ -178,9 +178,10 @@ impl Fake {
     fn objects(&self) -> Vec<v1::Object> {
         use v1::object::Kind;
         let state = self.state();
-        let networks = state.networks.values().cloned().map(|n| Kind::Network(v1::Network { meta: None, ..n }));
-        let secrets = state.secrets.values().cloned().map(|s| Kind::Secret(v1::Secret { meta: None, ..s }));
-        let configs = state.configs.values().cloned().map(|c| Kind::Config(v1::Config { meta: None, ..c }));
+        let networks =
+            state.networks.values().cloned().map(|network| Kind::Network(v1::Network { meta: None, ..network }));
+        let secrets = state.secrets.values().cloned().map(|secret| Kind::Secret(v1::Secret { meta: None, ..secret }));
+        let configs = state.configs.values().cloned().map(|config| Kind::Config(v1::Config { meta: None, ..config }));
         networks.chain(secrets).chain(configs).map(|kind| v1::Object { kind: Some(kind) }).collect()
     }
 }

@@ -15,7 +15,7 @@ impl State {
             Some(service_spec::Mode::Replicated(r)) => r.replicas,
             _ => 1,
         };
-        for task in self.tasks.values_mut().filter(|t| t.service_id == service_id) {
+        for task in self.tasks.values_mut().filter(|task| task.service_id == service_id) {
             if task.desired_state() <= v1::TaskState::Running
                 && (task.slot > wanted || task.spec_version != service.spec_version)
             {
@@ -25,8 +25,8 @@ impl State {
         }
         let name = spec.annotations.unwrap_or_default().name;
         for slot in 1..=wanted {
-            let live = |t: &&v1::Task| t.service_id == service_id && t.slot == slot && t.in_service();
-            if self.tasks.values().any(|t| live(&t)) {
+            let live = |task: &&v1::Task| task.service_id == service_id && task.slot == slot && task.in_service();
+            if self.tasks.values().any(|task| live(&task)) {
                 continue;
             }
             let id = skep_proto::id::new();
@@ -57,7 +57,7 @@ impl State {
     fn step(&mut self) {
         use v1::TaskState::*;
         let node = self.nodes.keys().next().cloned().unwrap_or_default();
-        for task in self.tasks.values_mut().filter(|t| t.in_service()) {
+        for task in self.tasks.values_mut().filter(|task| task.in_service()) {
             let next = match task.observed() {
                 New => Pending,
                 Pending => Assigned,
@@ -76,8 +76,8 @@ impl State {
             }
         }
         for service in self.services.values_mut() {
-            let all = self.tasks.values().filter(|t| t.service_id == service.id && t.in_service());
-            let ready = all.clone().all(|t| t.is_ready());
+            let all = self.tasks.values().filter(|task| task.service_id == service.id && task.in_service());
+            let ready = all.clone().all(|task| task.is_ready());
             if let Some(status) = &mut service.update_status
                 && status.state() == v1::UpdateState::Updating
                 && ready
@@ -90,7 +90,7 @@ impl State {
     }
 
     fn view(&self, task: &v1::Task) -> v1::TaskView {
-        let service = self.services.get(&task.service_id).and_then(|s| s.spec.clone()).unwrap_or_default();
+        let service = self.services.get(&task.service_id).and_then(|service| service.spec.clone()).unwrap_or_default();
         let annotations = service.annotations.unwrap_or_default();
         v1::TaskView {
             task: Some(task.clone()),
@@ -123,15 +123,15 @@ impl Fake {
         let (spec, warnings) = self.validate(spec, None)?;
         let mut state = self.state();
         let name = annotations_name(spec.annotations.as_ref());
-        if state.services.values().any(|s| service_name(s) == name) {
+        if state.services.values().any(|service| service_name(service) == name) {
             return Err(Status::already_exists(format!("name conflicts with an existing object: service {name}")));
         }
         let meta = state.meta(None);
         let version = state.version;
         let endpoint = spec.endpoint.clone().unwrap_or_default();
-        let ports = endpoint.ports.iter().map(|p| v1::PortConfig {
-            published_port: if p.published_port == 0 { 30_000 } else { p.published_port },
-            ..p.clone()
+        let ports = endpoint.ports.iter().map(|port| v1::PortConfig {
+            published_port: if port.published_port == 0 { 30_000 } else { port.published_port },
+            ..port.clone()
         });
         let service = v1::Service {
             id: request.id.clone(),
@@ -176,7 +176,7 @@ impl Fake {
         let (spec, warnings) = self.validate(spec, Some(&service))?;
         let mut state = self.state();
         service.meta = state.meta(service.meta.as_ref());
-        if service.spec.as_ref().and_then(|s| s.task.as_ref()) != spec.task.as_ref() {
+        if service.spec.as_ref().and_then(|spec| spec.task.as_ref()) != spec.task.as_ref() {
             service.spec_version = state.version;
             let status = service.update_status.insert(v1::UpdateStatus { started_ns: now_ns(), ..Default::default() });
             status.set_state(v1::UpdateState::Updating);
@@ -240,10 +240,10 @@ impl Fake {
         let mut state = self.state();
         state.step();
         let views = state.services.values().map(|service| {
-            let tasks = || state.tasks.values().filter(|t| t.service_id == service.id && t.in_service());
+            let tasks = || state.tasks.values().filter(|task| task.service_id == service.id && task.in_service());
             v1::ServiceView {
                 service: Some(service.clone()),
-                running: tasks().filter(|t| t.is_ready()).count() as u64,
+                running: tasks().filter(|task| task.is_ready()).count() as u64,
                 desired: tasks().count() as u64,
                 completed: 0,
             }
@@ -254,9 +254,9 @@ impl Fake {
     pub(super) fn get_service_progress(&self, request: v1::GetRequest) -> Result<v1::ServiceProgress, Status> {
         let service = self.get_service(request)?;
         let state = self.state();
-        let tasks = || state.tasks.values().filter(|t| t.service_id == service.id && t.in_service());
-        let (wanted, running) = (tasks().count() as u64, tasks().filter(|t| t.is_ready()).count() as u64);
-        let updating = service.update_status.as_ref().is_some_and(|s| s.state() == v1::UpdateState::Updating);
+        let tasks = || state.tasks.values().filter(|task| task.service_id == service.id && task.in_service());
+        let (wanted, running) = (tasks().count() as u64, tasks().filter(|task| task.is_ready()).count() as u64);
+        let updating = service.update_status.as_ref().is_some_and(|status| status.state() == v1::UpdateState::Updating);
         Ok(v1::ServiceProgress {
             wanted,
             running,
@@ -269,21 +269,21 @@ impl Fake {
 
     pub(super) fn get_task(&self, request: v1::GetRequest) -> Result<v1::TaskView, Status> {
         let state = self.state();
-        let id = find("task", &state.tasks, &request.reference, |t| t.name.clone())?;
+        let id = find("task", &state.tasks, &request.reference, |task| task.name.clone())?;
         Ok(state.view(&state.tasks[&id]))
     }
 
     pub(super) fn list_tasks(&self, request: v1::ListTasksRequest) -> Result<v1::ListTasksResponse, Status> {
         let mut state = self.state();
         state.step();
-        let chosen = state.tasks.values().filter(|t| {
-            (request.service_id.is_empty() || t.service_id == request.service_id)
-                && (request.node_id.is_empty() || t.node_id == request.node_id)
+        let chosen = state.tasks.values().filter(|task| {
+            (request.service_id.is_empty() || task.service_id == request.service_id)
+                && (request.node_id.is_empty() || task.node_id == request.node_id)
         });
-        Ok(v1::ListTasksResponse { tasks: chosen.map(|t| state.view(t)).collect(), next_id: String::new() })
+        Ok(v1::ListTasksResponse { tasks: chosen.map(|task| state.view(task)).collect(), next_id: String::new() })
     }
 }
 
 fn service_name(service: &v1::Service) -> String {
-    annotations_name(service.spec.as_ref().and_then(|s| s.annotations.as_ref()))
+    annotations_name(service.spec.as_ref().and_then(|spec| spec.annotations.as_ref()))
 }

@@ -30,7 +30,8 @@ pub(crate) struct Answer {
 
 impl Answer {
     pub(crate) fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap_or_else(|e| panic!("{e}: {}", String::from_utf8_lossy(&self.body)))
+        serde_json::from_slice(&self.body)
+            .unwrap_or_else(|error| panic!("{error}: {}", String::from_utf8_lossy(&self.body)))
     }
 
     pub(crate) fn message(&self) -> String {
@@ -59,15 +60,15 @@ impl Server {
             answer
         };
         let answer = tokio::time::timeout(DEADLINE, exchange).await.expect("no answer in time");
-        let end = answer.windows(4).position(|w| w == b"\r\n\r\n").expect("no head");
+        let end = answer.windows(4).position(|window| window == b"\r\n\r\n").expect("no head");
         let head = String::from_utf8_lossy(&answer[..end]).to_ascii_lowercase();
-        let status = head.split(' ').nth(1).and_then(|s| s.parse().ok()).expect("no status");
+        let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("no status");
         Answer { status, head, body: answer[end + 4..].to_vec() }
     }
 
     /// Sends an HTTP/1.0 request, so that the response is not chunked and ends with the connection.
     pub(crate) async fn call(&self, method: &str, path: &str, body: Option<Value>) -> Answer {
-        let body = body.map(|b| b.to_string().into_bytes()).unwrap_or_default();
+        let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
         let head = format!(
             "{method} {path} HTTP/1.0\r\nHost: skep\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
             body.len()

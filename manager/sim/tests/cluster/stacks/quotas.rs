@@ -52,9 +52,9 @@ impl Shop {
 fn the_plan_and_each_command_refuse_what_exceeds_a_default_quota() {
     let cases: [(&str, Change); 9] = [
         ("--bytes", |spec| {
-            let mount = |n| Mount {
-                target: format!("/{n}"),
-                ..crate::fixtures::volume(&format!("shop_{n}-{{{{.Task.Slot}}}}"))
+            let mount = |number| Mount {
+                target: format!("/{number}"),
+                ..crate::fixtures::volume(&format!("shop_{number}-{{{{.Task.Slot}}}}"))
             };
             spec.set_replicas(100);
             container(spec).mounts.extend((0..6).map(mount));
@@ -71,7 +71,7 @@ fn the_plan_and_each_command_refuse_what_exceeds_a_default_quota() {
             container(spec).env.push(format!("A={}", "a".repeat(100_000)));
         }),
         ("--hosts", |spec| {
-            label(spec, "skep.http", &(0..51).map(|n| format!("{n}.test")).collect::<Vec<_>>().join(","))
+            label(spec, "skep.http", &(0..51).map(|number| format!("{number}.test")).collect::<Vec<_>>().join(","))
         }),
         ("--grace", |spec| container(spec).stop_grace_period_ns = Some(1_000_000_000_000_000)),
         ("--tasks", |spec| {
@@ -95,7 +95,8 @@ fn the_plan_and_each_command_refuse_what_exceeds_a_default_quota() {
 #[test]
 fn more_stacks_do_not_give_a_token_unlimited_bytes() {
     let mut shop = Shop::new();
-    let mut fill = |stack: usize| (0..100).take_while(|n| shop.add_config(&format!("s{stack}"), *n).is_ok()).count();
+    let mut fill =
+        |stack: usize| (0..100).take_while(|number| shop.add_config(&format!("s{stack}"), *number).is_ok()).count();
     assert_eq!((0..10).map(&mut fill).collect::<Vec<_>>(), [33, 33, 33, 33, 33, 33, 33, 33, 3, 0]);
 }
 
@@ -181,6 +182,7 @@ fn revisions_do_not_pile_up() {
     let mut shop = Shop::new();
     shop.deploy(document([with(service("shop_large", "web"), |spec| label(spec, "text", &"a".repeat(50_000)))]));
     shop.set_quota(QuotaKind::Bytes, 1 << 20);
-    let refusal = (0..30).find_map(|n| shop.send(&limited(document([service("shop_web", &format!("web:{n}"))]))).err());
+    let refusal =
+        (0..30).find_map(|number| shop.send(&limited(document([service("shop_web", &format!("web:{number}"))]))).err());
     assert!(refusal.unwrap().to_string().contains("old tasks and revisions"));
 }

@@ -183,11 +183,15 @@ fn a_stack_of_labels_is_adopted_with_its_tasks_and_is_the_first_good_revision() 
 fn a_document_may_be_larger_than_a_log_entry() {
     let mut shop = Shop::new();
     let version = |letter: char| {
-        let env: Vec<String> = (0..2).map(|n| format!("V{n}={}", letter.to_string().repeat(120_000))).collect();
-        let large = |n| with(service(&format!("s{n}"), "1"), |spec| container(spec).env.clone_from(&env));
+        let env: Vec<String> =
+            (0..2).map(|number| format!("V{number}={}", letter.to_string().repeat(120_000))).collect();
+        let large = |number| with(service(&format!("s{number}"), "1"), |spec| container(spec).env.clone_from(&env));
         let data = prost::bytes::Bytes::from(letter.to_string().repeat(1_000_000));
-        let config =
-            |n| ConfigSpec { annotations: annotations(&format!("c{n}")), data: data.clone(), templating: None };
+        let config = |number| ConfigSpec {
+            annotations: annotations(&format!("c{number}")),
+            data: data.clone(),
+            templating: None,
+        };
         StackDocument { configs: (0..3).map(config).collect(), ..document((0..7).map(large)) }
     };
     shop.deploy(version('a'));
@@ -390,7 +394,7 @@ fn a_rollback_asks_before_a_service_leaves_its_data() {
             (DeployDecision::Unconfirmed, 2, index),
             "{answer:#?}"
         );
-        assert!(answer.notes.concat().contains("leaves the data"), "{answer:#?}");
+        assert!(answer.notes.concat().contains("will no longer see its data"), "{answer:#?}");
         assert!(shop.run(&DeployStackRequest { confirmed: true, ..rollback(0) }).is_good());
     }
 }

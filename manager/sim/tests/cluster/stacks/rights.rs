@@ -394,7 +394,12 @@ fn the_build_of_a_token_gets_no_more_rights_from_an_administrator() {
     // The swarm forgets the name, and keeps the newer tag.
     build(&mut shop, ["shop-tool:2".to_owned()], "sha256:8", "shop");
     for part in 0..4 {
-        build(&mut shop, (0..names::MAX_NAMES / 3).map(|n| format!("shop-flood:{part}-{n}")), "sha256:9", "shop");
+        build(
+            &mut shop,
+            (0..names::MAX_NAMES / 3).map(|number| format!("shop-flood:{part}-{number}")),
+            "sha256:9",
+            "shop",
+        );
     }
     assert_eq!(shop.w.state.image_names().filter(|name| !name.id.starts_with("shop-flood")).count(), 2);
     for change in [root, |spec| label(spec, "skep.socket", "view"), |spec| attach(spec, "shop_db_x")] {
@@ -408,7 +413,7 @@ fn the_build_of_a_token_gets_no_more_rights_from_an_administrator() {
     assert!(refusal.to_string().contains("has code from a token"), "{refusal}");
     build(&mut shop, ["shop-tool".to_owned()], "sha256:7", "");
     assert_eq!(deploy(&mut shop, root), Ok(()), "an administrator has built the same image");
-    build(&mut shop, (0..100).map(|n| format!("shop-{n}")), "sha256:9", "shop");
+    build(&mut shop, (0..100).map(|number| format!("shop-{number}")), "sha256:9", "shop");
     let may_build = |name: &str| Permit::new(&shop.w.state, &rights()).check_build("", &[name.to_owned()]).is_ok();
     assert!(may_build("shop-1:new") && !may_build("shop-new"));
 }

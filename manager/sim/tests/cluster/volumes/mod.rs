@@ -93,7 +93,7 @@ fn claims(w: &Stepper, node: &str) -> Vec<VolumeClaim> {
 }
 
 fn restart(w: &mut Stepper, service: &str) {
-    w.update(service, |s| task(s).force_update += 1);
+    w.update(service, |spec| task(spec).force_update += 1);
     w.rest(20);
 }
 
@@ -356,8 +356,8 @@ fn numbered_volumes_belong_to_their_slots() {
 fn data_outlives_its_service() {
     for (source, replicas) in [("data", 1), ("/srv/data", 1), ("data-{{.Task.Slot}}", 2), ("data", 2)] {
         let mut w = Stepper::new(4);
-        let places = |w: &Stepper, id| -> BTreeMap<u64, String> {
-            w.ready(id).into_iter().map(|t| (t.slot, t.node_id)).collect()
+        let places = |world: &Stepper, id| -> BTreeMap<u64, String> {
+            world.ready(id).into_iter().map(|task| (task.slot, task.node_id)).collect()
         };
         w.start("old", constrained(mounting("db", replicas, &[source]), "node.id!=node0"));
         let before = places(&w, "old");
@@ -419,7 +419,7 @@ fn the_volumes_of_a_service_that_is_scaled_to_zero_need_no_choice() {
     let mut w = Stepper::new(2);
     w.start("web", mounting("web", 2, &["cache"]));
     ["node0", "node1"].into_iter().for_each(|node| has(&mut w, node, "cache"));
-    w.update("web", |s| scale(s, 0));
+    w.update("web", |spec| scale(spec, 0));
     w.rest(5);
     assert_eq!(volumes::problems(&w.state), []);
     assert!(volumes::list(&w.state).iter().all(|view| view.state() == VolumeState::Local));
@@ -445,13 +445,17 @@ fn a_node_that_claims_the_volume_of_another_one_gets_no_task() {
 fn no_task_starts_without_its_data_until_the_user_chooses() {
     type Loss = fn(&mut Stepper);
     let table: [(&str, Loss, Option<&str>); 4] = [
-        ("data", |w| w.remove_node("node0"), Some("its node host-node0 was removed")),
-        ("/srv", |w| w.remove_node("node0"), Some("skep volume rm db:/srv")),
-        ("data", |w| report(w, "node0", |report| report.present.clear()), Some("host-node0 does not have it")),
+        ("data", |world| world.remove_node("node0"), Some("its node host-node0 was removed")),
+        ("/srv", |world| world.remove_node("node0"), Some("skep volume rm db:/srv")),
+        ("data", |world| report(world, "node0", |report| report.present.clear()), Some("host-node0 does not have it")),
         // The user has removed it on its node.
         (
             "data",
-            |w| report(w, "node0", |r| *r = NodeVolumes { removed: vec!["data".into()], ..NodeVolumes::default() }),
+            |world| {
+                report(world, "node0", |report| {
+                    *report = NodeVolumes { removed: vec!["data".into()], ..NodeVolumes::default() }
+                })
+            },
             None,
         ),
     ];
@@ -461,10 +465,10 @@ fn no_task_starts_without_its_data_until_the_user_chooses() {
         has(&mut w, "node0", "data");
         let name = w.state.volumes().next().unwrap().id.clone();
         assert!(volumes::removal(&w.state, &name).unwrap_err().to_string().contains("in use"));
-        w.update("db", |s| scale(s, 0));
+        w.update("db", |spec| scale(spec, 0));
         w.rest(5);
         lose(&mut w);
-        w.update("db", |s| scale(s, 1));
+        w.update("db", |spec| scale(spec, 1));
         w.rest(5);
         if let Some(why) = why {
             assert!(reason(&w, "db").contains(why), "{}", reason(&w, "db"));
@@ -514,9 +518,9 @@ fn a_node_learns_that_a_service_needs_a_volume_without_an_object() {
     has(&mut w, "node0", "data");
     type Step = fn(&mut Stepper);
     let steps: [(Step, &str, usize); 3] = [
-        (|w| w.create("db", mounting("db", 0, &["data"])).unwrap(), "node0", 1),
-        (|w| has(w, "node1", "data"), "node1", 1),
-        (|w| w.remove("db"), "node1", 0),
+        (|world| world.create("db", mounting("db", 0, &["data"])).unwrap(), "node0", 1),
+        (|world| has(world, "node1", "data"), "node1", 1),
+        (|world| world.remove("db"), "node1", 0),
     ];
     for (step, node, needed) in steps {
         let before = w.state.clone();
@@ -556,7 +560,7 @@ fn the_volumes_of_a_migrated_swarm_are_adopted() {
     let ids: Vec<&str> = w.state.volumes().map(|volume| volume.id.as_str()).collect();
     assert_eq!(ids, ["app:html", "db", "files:/srv", "web:html"]);
     assert!(w.state.task_count() == 3 && w.state.services().all(|service| service.volume_nodes.is_empty()));
-    w.update("db", |s| scale(s, 1));
+    w.update("db", |spec| scale(spec, 1));
     ["web", "app"].into_iter().for_each(|service| restart(&mut w, service));
     let before = ["app", "web", "db"].map(|service| node_of(&w, service));
     assert_eq!(before, ["node2", "node0", "node1"], "each service keeps its own copy");
@@ -572,15 +576,17 @@ fn the_volumes_of_a_migrated_swarm_are_adopted() {
 fn the_plan_for_backups_follows_the_services_the_user_and_the_volume() {
     let mut w = Stepper::new(2);
     let plan = |target: &str| fixtures::map(&[("skep.backup.target", target)]);
-    let declare = |w: &mut Stepper, labels| {
-        w.update("db", |s| container(s).mounts[0].volume = Some(VolumeOptions { labels, ..VolumeOptions::default() }));
+    let declare = |world: &mut Stepper, labels| {
+        world.update("db", |spec| {
+            container(spec).mounts[0].volume = Some(VolumeOptions { labels, ..VolumeOptions::default() })
+        });
     };
-    let set = |w: &mut Stepper, node, backup_labels| {
-        report_volume(w, node, "data", VolumeFacts { backup_labels, backup_ns: 1, ..VolumeFacts::default() })
+    let set = |world: &mut Stepper, node, backup_labels| {
+        report_volume(world, node, "data", VolumeFacts { backup_labels, backup_ns: 1, ..VolumeFacts::default() })
     };
-    let ordered = |w: &mut Stepper, node: &str| {
-        w.rest(3);
-        claims(w, node).into_iter().find(|claim| claim.backup_pending).map(|claim| claim.backup_labels)
+    let ordered = |world: &mut Stepper, node: &str| {
+        world.rest(3);
+        claims(world, node).into_iter().find(|claim| claim.backup_pending).map(|claim| claim.backup_labels)
     };
     w.start("db", mounting("db", 1, &["data"]));
     has(&mut w, "node0", "data");

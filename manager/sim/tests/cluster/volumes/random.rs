@@ -102,8 +102,8 @@ struct Disks {
 
 impl Disks {
     fn run(&mut self, op: DataOp) {
-        let id = |w: &Stepper, service: u8| {
-            w.state.find_service(&format!("s{service}")).map(|s| s.id.clone()).unwrap_or_default()
+        let id = |world: &Stepper, service: u8| {
+            world.state.find_service(&format!("s{service}")).map(|service| service.id.clone()).unwrap_or_default()
         };
         let w = &mut self.w;
         match op {
@@ -113,9 +113,9 @@ impl Disks {
                 // A name in use is fine.
                 let _ = w.create(&format!("service{}", w.index), mounting(&format!("s{service}"), replicas, &names));
             }
-            DataOp::Scale { service, replicas } => w.update(&id(w, service), |s| scale(s, replicas)),
+            DataOp::Scale { service, replicas } => w.update(&id(w, service), |spec| scale(spec, replicas)),
             DataOp::Exclude { service, node } => {
-                w.update(&id(w, service), |s| constrain(s, &format!("node.id!=node{node}")))
+                w.update(&id(w, service), |spec| constrain(spec, &format!("node.id!=node{node}")))
             }
             DataOp::Remove { service } => w.remove(&id(w, service)),
             DataOp::Fail { service } => w.ready(&id(w, service)).iter().for_each(|task| w.fail(&task.id)),

@@ -41,7 +41,9 @@ fn secret(state: &State, name: &str) -> Result<(String, String), Error> {
 pub(super) fn check(stack: &str, settings: &SourceSettings) -> Result<(), Error> {
     check_name(stack)?;
     let SourceSettings { url, branch, paths, webhook_host, .. } = settings;
-    let is_plain = |text: &str, banned: &str| text.chars().all(|c| c.is_ascii_graphic() && !banned.contains(c));
+    let is_plain = |text: &str, banned: &str| {
+        text.chars().all(|character| character.is_ascii_graphic() && !banned.contains(character))
+    };
     let location = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://")).unwrap_or_default();
     let server = location.split('/').next().unwrap_or_default();
     let is_inside = |path: &String| !path.starts_with('/') && path.split('/').all(|part| part != "..");
@@ -57,7 +59,7 @@ pub(super) fn check(stack: &str, settings: &SourceSettings) -> Result<(), Error>
             "invalid repository URL",
             "use the one that begins with https://; Skep does not fetch over ssh",
         ),
-        (branch.chars().all(|c| c > ' '), "invalid branch name", "use one such as main"),
+        (branch.chars().all(|character| character > ' '), "invalid branch name", "use one such as main"),
         (paths.iter().all(is_inside), "a path points outside the repository", "use one such as deploy/compose.yaml"),
         (INTERVALS.contains(&duration(settings.interval_ns)), "invalid interval", "use 5s to 24h"),
         (is_plain(webhook_host, "/,*:"), "invalid host name of a webhook", "use one such as hooks.example.com"),

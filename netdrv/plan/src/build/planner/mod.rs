@@ -160,7 +160,10 @@ impl State {
     fn update(&mut self, desired: &Arc<Desired>, facts: &Facts) {
         let last = std::mem::replace(&mut self.desired, desired.clone());
         for (_, old, new) in changes(&last.networks, &desired.networks) {
-            self.change_peers(old.and_then(|n| Network::overlay(n)), new.and_then(|n| Network::overlay(n)));
+            self.change_peers(
+                old.and_then(|network| Network::overlay(network)),
+                new.and_then(|network| Network::overlay(network)),
+            );
         }
         self.change_senders(&last, desired);
         for (_, old, new) in changes(&last.services, &desired.services) {
@@ -203,9 +206,9 @@ impl State {
     fn change_peers(&mut self, old: Option<&Overlay>, new: Option<&Overlay>) {
         let Some(network) = new.or(old) else { return };
         let Some(vteps) = self.vteps.get_mut(&network.id) else { return };
-        let others = |n: Option<&Overlay>| {
-            let peers = n.map(|n| n.peers.clone()).unwrap_or_default();
-            peers.into_iter().filter(|(_, p)| p.balancer != network.balancer)
+        let others = |overlay: Option<&Overlay>| {
+            let peers = overlay.map(|overlay| overlay.peers.clone()).unwrap_or_default();
+            peers.into_iter().filter(|(_, peer)| peer.balancer != network.balancer)
         };
         for (id, peer) in others(old) {
             vteps.remove(&peer.balancer, &OwnerId::Peer(id));
@@ -239,11 +242,15 @@ impl State {
     }
 
     fn change_service(&mut self, old: Option<&Service>, new: Option<&Service>) {
-        let Some(id) = new.or(old).map(|s| s.id.clone()) else { return };
+        let Some(id) = new.or(old).map(|service| service.id.clone()) else { return };
         self.names.change_service(old, new);
         let owner = OwnerId::Service(id);
-        self.change_ports(&owner, old.map_or(&[][..], |s| &s.ports), new.map_or(&[][..], |s| &s.ports));
-        let (old, new) = (old.map(|s| self.routes_of(s)), new.map(|s| self.routes_of(s)));
+        self.change_ports(
+            &owner,
+            old.map_or(&[][..], |service| &service.ports),
+            new.map_or(&[][..], |service| &service.ports),
+        );
+        let (old, new) = (old.map(|service| self.routes_of(service)), new.map(|service| self.routes_of(service)));
         let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
         for (network, address, _) in &old.vteps {
             self.vteps.get_mut(network).into_iter().for_each(|vteps| vteps.remove(address, &owner));
@@ -313,8 +320,8 @@ impl State {
                 add(routes.frontends.entry(frontend).or_default(), port.target);
             }
         }
-        if service.ports.iter().any(|p| p.protocol != Protocol::Tcp) {
-            routes.reply_from_ingress.extend(service.endpoints.iter().map(|e| e.task_id.clone()));
+        if service.ports.iter().any(|port| port.protocol != Protocol::Tcp) {
+            routes.reply_from_ingress.extend(service.endpoints.iter().map(|endpoint| endpoint.task_id.clone()));
         }
         routes
     }
@@ -446,7 +453,7 @@ fn changes<'a, V: PartialEq>(
     loop {
         match (olds.peek().copied(), news.peek().copied()) {
             (None, None) => return found,
-            (Some((key, value)), other) if other.is_none_or(|(k, _)| key < k) => {
+            (Some((key, value)), other) if other.is_none_or(|(other_key, _)| key < other_key) => {
                 found.push((key, Some(value), None));
                 olds.next();
             }

@@ -88,8 +88,10 @@ pub fn sandbox(n: u8) -> Sandbox {
 
 /// Two networks, one service `web` with these endpoints, and the sandboxes of endpoints on this node.
 pub fn desired(endpoints: Vec<Endpoint>) -> Desired {
-    let here = endpoints.iter().filter(|e| e.underlay == OWN);
-    let attachments = here.map(|e| (e.task_id.clone(), Arc::new(sandbox(e.task_id[1..].parse().unwrap())))).collect();
+    let here = endpoints.iter().filter(|endpoint| endpoint.underlay == OWN);
+    let attachments = here
+        .map(|endpoint| (endpoint.task_id.clone(), Arc::new(sandbox(endpoint.task_id[1..].parse().unwrap()))))
+        .collect();
     let on = |vip| ServiceNetwork { vip: Some(vip), aliases: vec!["www".into()] };
     let service = Service {
         id: "s1".into(),
@@ -105,7 +107,9 @@ pub fn desired(endpoints: Vec<Endpoint>) -> Desired {
         generation: 1,
         swarm: Some("s".into()),
         underlay: Underlay { address: OWN, port: 4789, mtu: 1500 },
-        networks: [network("ing", 0, true), network("app", 1, false)].map(|n| (n.id().to_owned(), Arc::new(n))).into(),
+        networks: [network("ing", 0, true), network("app", 1, false)]
+            .map(|network| (network.id().to_owned(), Arc::new(network)))
+            .into(),
         services: BTreeMap::from([("s1".into(), Arc::new(service))]),
         attachments,
         ..Desired::default()
@@ -113,10 +117,10 @@ pub fn desired(endpoints: Vec<Endpoint>) -> Desired {
 }
 
 pub fn facts(desired: &Desired, slots: &Slots) -> Facts {
-    let lease = |i: usize| Ipv4Addr::new(172, 19, 0, 2 + u8::try_from(i).unwrap());
+    let lease = |index: usize| Ipv4Addr::new(172, 19, 0, 2 + u8::try_from(index).unwrap());
     Facts {
         mtu: 1500,
-        sandboxes: desired.attachments.keys().enumerate().map(|(i, id)| (id.clone(), Some(lease(i)))).collect(),
+        sandboxes: desired.attachments.keys().enumerate().map(|(index, id)| (id.clone(), Some(lease(index)))).collect(),
         slots: slots.clone(),
         behind_nat: false,
         bridged: false,
@@ -129,27 +133,30 @@ pub type Kernel = BTreeMap<NamespaceId, ObservedState>;
 
 /// The steps from an observed kernel state.
 pub fn steps_from(kernel: &Kernel, cached: &Kernel, wanted: &NodePlan) -> Vec<Step> {
-    let shared =
-        |k: &Kernel| k.iter().map(|(namespace, observed)| (namespace.clone(), Arc::new(observed.clone()))).collect();
+    let shared = |kernel: &Kernel| {
+        kernel.iter().map(|(namespace, observed)| (namespace.clone(), Arc::new(observed.clone()))).collect()
+    };
     diff(&shared(kernel), &shared(cached), &wanted.namespaces, &Config::default())
 }
 
 /// Copies a state without shared memory, like a new observation of the kernel.
 pub fn reread(observed: &ObservedState) -> ObservedState {
-    let table = |t: &ObservedTable| ObservedTable {
-        sets: t
+    let table = |table: &ObservedTable| ObservedTable {
+        sets: table
             .sets
             .iter()
-            .map(|(n, e)| (n.clone(), e.iter().map(|(k, v)| (k.clone(), v.clone())).collect()))
+            .map(|(name, elements)| {
+                (name.clone(), elements.iter().map(|(key, value)| (key.clone(), value.clone())).collect())
+            })
             .collect(),
-        chains: t.chains.iter().map(|(n, tags)| (n.clone(), tags.clone())).collect(),
-        outdated: t.outdated,
+        chains: table.chains.iter().map(|(name, tags)| (name.clone(), tags.clone())).collect(),
+        outdated: table.outdated,
     };
     ObservedState {
         addresses: observed.addresses.iter().cloned().collect(),
-        neighbours: observed.neighbours.iter().map(|(k, v)| (k.clone(), *v)).collect(),
-        fdb: observed.fdb.iter().map(|(k, v)| (k.clone(), *v)).collect(),
-        tables: observed.tables.iter().map(|(id, t)| (id.clone(), table(t))).collect(),
+        neighbours: observed.neighbours.iter().map(|(key, value)| (key.clone(), *value)).collect(),
+        fdb: observed.fdb.iter().map(|(key, value)| (key.clone(), *value)).collect(),
+        tables: observed.tables.iter().map(|(id, found)| (id.clone(), table(found))).collect(),
         ..observed.clone()
     }
 }
@@ -165,11 +172,16 @@ pub fn del_link(kernel: &mut Kernel, namespace: &NamespaceId, name: &str) {
     let observed = kernel.get_mut(namespace).unwrap();
     observed.links.remove(name);
     observed.addresses = observed.addresses.iter().filter(|(dev, _)| dev != name).cloned().collect();
-    observed.routes.retain(|_, r| r.dev != name);
-    observed.neighbours =
-        observed.neighbours.iter().filter(|((dev, _), _)| dev != name).map(|(k, v)| (k.clone(), *v)).collect();
-    observed.fdb = observed.fdb.iter().filter(|(key, _)| key.dev != name).map(|(k, v)| (k.clone(), *v)).collect();
-    observed.sysctls.retain(|path, _| !path.split('/').any(|p| p == name));
+    observed.routes.retain(|_, route| route.dev != name);
+    observed.neighbours = observed
+        .neighbours
+        .iter()
+        .filter(|((dev, _), _)| dev != name)
+        .map(|(key, value)| (key.clone(), *value))
+        .collect();
+    observed.fdb =
+        observed.fdb.iter().filter(|(key, _)| key.dev != name).map(|(key, value)| (key.clone(), *value)).collect();
+    observed.sysctls.retain(|path, _| !path.split('/').any(|part| part == name));
     for table in observed.tables.values_mut() {
         table.chains.remove(&format!("egress-{name}"));
     }
@@ -216,7 +228,7 @@ fn apply_op(kernel: &mut Kernel, namespace: &NamespaceId, op: &Op) {
         Op::SetMac { name, mac } => observed.links.get_mut(&name).unwrap().mac = Some(mac),
         Op::SetMtu { name, mtu } => observed.links.get_mut(&name).unwrap().mtu = mtu,
         Op::SetMaster { name, master } => {
-            master.iter().for_each(|m| has(observed, m));
+            master.iter().for_each(|master| has(observed, master));
             let link = observed.links.get_mut(&name).unwrap();
             (link.master, link.port) = (master, PortFlags::default());
         }
@@ -231,7 +243,7 @@ fn apply_op(kernel: &mut Kernel, namespace: &NamespaceId, op: &Op) {
         }
         Op::DelAddress { dev, address } => assert!(observed.addresses.remove(&(dev, address)).is_some()),
         Op::SetRoute { key, route } => {
-            assert!(observed.links.get(&route.dev).is_some_and(|l| l.up), "route through a link that is down");
+            assert!(observed.links.get(&route.dev).is_some_and(|link| link.up), "route through a link that is down");
             observed.routes.insert(key, route);
         }
         Op::DelRoute { key, .. } => assert!(observed.routes.remove(&key).is_some()),
@@ -275,7 +287,9 @@ fn nft(tables: &mut BTreeMap<TableId, ObservedTable>, op: &NftOp) {
         }
         NftOp::DelElements { table, set, elements } => {
             let set = tables.get_mut(&table).unwrap().sets.get_mut(&set).unwrap();
-            elements.iter().for_each(|(k, v)| assert_eq!(set.remove(k).as_ref(), Some(v), "no such element"));
+            elements
+                .iter()
+                .for_each(|(key, value)| assert_eq!(set.remove(key).as_ref(), Some(value), "no such element"));
         }
         NftOp::AddElements { table, set, elements } => {
             let table = tables.get_mut(&table).unwrap();
@@ -294,7 +308,7 @@ fn nft(tables: &mut BTreeMap<TableId, ObservedTable>, op: &NftOp) {
         NftOp::DelChain { table, chain } => {
             let table = tables.get_mut(&table).unwrap();
             let gone = Value::Verdict(Verdict::Goto(chain.clone()));
-            assert!(!table.sets.values().any(|s| s.values().any(|v| *v == gone)), "chain in use");
+            assert!(!table.sets.values().any(|set| set.values().any(|value| *value == gone)), "chain in use");
             assert!(table.chains.remove(&chain).unwrap().is_empty(), "chain has rules");
         }
     }

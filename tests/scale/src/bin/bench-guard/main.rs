@@ -130,10 +130,10 @@ fn node(number: u64) -> v1::Node {
 fn cluster_of(nodes: u64, services: u64, mode: Mode, placement: v1::Placement) -> State {
     let container = Some(v1::ContainerSpec { image: "application".into(), ..Default::default() });
     let task = Some(v1::TaskSpec { container, placement: Some(placement), ..Default::default() });
-    let service = |n| {
-        let annotations = Some(v1::Annotations::named(id(n)));
+    let service = |number| {
+        let annotations = Some(v1::Annotations::named(id(number)));
         let spec = Some(v1::ServiceSpec { annotations, task: task.clone(), mode: Some(mode), ..Default::default() });
-        Action::put(v1::Service { id: id(n), spec, ..Default::default() })
+        Action::put(v1::Service { id: id(number), spec, ..Default::default() })
     };
     applied(State::default(), 1, (0..nodes).map(node).map(Action::put).chain((0..services).map(service)).collect())
 }
@@ -207,7 +207,7 @@ fn waiting() -> Result<Box<dyn FnOnce()>> {
 
 fn facts() -> Result<Box<dyn FnOnce()>> {
     let (state, planner) = with_waiting_tasks()?;
-    let facts = (0..100).map(|n| Action::put(v1::NodeFacts { id: id(n), ..Default::default() }));
+    let facts = (0..100).map(|number| Action::put(v1::NodeFacts { id: id(number), ..Default::default() }));
     Ok(rounds(state, planner, facts.collect()))
 }
 
@@ -245,8 +245,8 @@ fn former_secret() -> Result<Box<dyn FnOnce()>> {
     let (state, planner) = settled(applied(state, 2, vec![Action::put(secret), Action::put(user)]))?;
     ensure!(state.former_secrets().count() == 1, "the secret is gone");
     let status = Some(v1::TaskStatus { state: v1::TaskState::Running.into(), ..Default::default() });
-    let reports =
-        (0..100).map(|n| Action::new(v1::TaskChange { id: id(n), status: status.clone(), ..Default::default() }));
+    let reports = (0..100)
+        .map(|number| Action::new(v1::TaskChange { id: id(number), status: status.clone(), ..Default::default() }));
     Ok(rounds(state, planner, reports.collect()))
 }
 
@@ -264,19 +264,20 @@ fn assignments() -> Result<Box<dyn FnOnce()>> {
 
 /// A node on one network, with 100 services of 10 endpoints.
 fn desired() -> net::Desired {
-    let at = |n: u32| Ipv4Addr::from(0x0a01_0000 + n);
-    let endpoint = |n: u32| net::Endpoint {
-        task_id: format!("task{n}"),
-        name: format!("task{n}"),
+    let at = |number: u32| Ipv4Addr::from(0x0a01_0000 + number);
+    let endpoint = |number: u32| net::Endpoint {
+        task_id: format!("task{number}"),
+        name: format!("task{number}"),
         hostname: String::new(),
         node_id: "other".into(),
         underlay: Ipv4Addr::new(192, 0, 2, 2).into(),
         ready: true,
-        addresses: [("net".to_owned(), at(1000 + n))].into(),
+        addresses: [("net".to_owned(), at(1000 + number))].into(),
     };
-    let service = |n: u32| {
-        let networks = [("net".to_owned(), net::ServiceNetwork { vip: Some(at(2 + n)), aliases: Vec::new() })].into();
-        let (name, endpoints) = (format!("service{n}"), (n * 10..n * 10 + 10).map(endpoint).collect());
+    let service = |number: u32| {
+        let networks =
+            [("net".to_owned(), net::ServiceNetwork { vip: Some(at(2 + number)), aliases: Vec::new() })].into();
+        let (name, endpoints) = (format!("service{number}"), (number * 10..number * 10 + 10).map(endpoint).collect());
         (name.clone(), Arc::new(net::Service { id: name.clone(), name, networks, ports: Vec::new(), endpoints }))
     };
     let overlay = net::Overlay::new("net", "net", 4096, net::Ipv4Net::new_assert(at(0), 16), at(1));

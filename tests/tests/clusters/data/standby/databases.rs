@@ -229,7 +229,10 @@ impl<'a> WrittenDatabase<'a> {
         ensure!(verdict.trim().to_lowercase().ends_with("ok"), "{}: {verdict}", self.name);
         let stored = call("sql 'select n, run from written order by n'")?;
         let stored: Vec<(&str, &str)> = stored.lines().filter_map(|line| line.split_once([' ', '\t'])).collect();
-        ensure!(stored.iter().zip(1..).all(|((n, _), expected)| n.parse() == Ok(expected)), "a gap in {stored:?}");
+        ensure!(
+            stored.iter().zip(1..).all(|((number, _), expected)| number.parse() == Ok(expected)),
+            "a gap in {stored:?}"
+        );
         let mut runs = BTreeSet::new();
         for rows in acknowledged.chunk_by(|a, b| a.run == b.run) {
             ensure!(runs.insert(&rows[0].run), "two copies have acknowledged writes at the same time: {:?}", rows[0]);

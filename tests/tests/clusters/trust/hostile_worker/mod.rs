@@ -53,7 +53,7 @@ fn skep(lab: &skep_lab::Lab, line: &str) -> Result<(bool, String)> {
     let output = lab.skep("n1", &line.split(' ').collect::<Vec<_>>()).with_context(|| line.to_owned())?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     ensure!(
-        !text.contains(|c: char| c.is_control() && c != '\n' && c != '\t'),
+        !text.contains(|character: char| character.is_control() && character != '\n' && character != '\t'),
         "{line} prints {:.300}",
         format!("{text:?}")
     );
@@ -617,9 +617,10 @@ fn silence_blocks_no_command(scene: &Scene) -> Result<()> {
 /// This is the last attack, because it uses up the node's quota.
 fn a_flood_of_changes_is_limited(scene: &Scene) -> Result<()> {
     let honest = scene.honest()?;
-    let changed = |n: u32| Some(NodeDescription { engine_version: n.to_string(), ..honest.clone() });
-    let refusal =
-        (0..1000).find_map(|n| scene.impostor.register(changed(n)).err()).context("all changes were accepted")?;
+    let changed = |number: u32| Some(NodeDescription { engine_version: number.to_string(), ..honest.clone() });
+    let refusal = (0..1000)
+        .find_map(|number| scene.impostor.register(changed(number)).err())
+        .context("all changes were accepted")?;
     ensure!(refusal.code() == tonic::Code::ResourceExhausted, "{refusal}");
     scene.ok("service scale -d db=1")?;
     scene.cluster.wait_for_tasks("n1", "db", 1).map(drop)

@@ -118,7 +118,7 @@ fn fill(directory: &Path) {
     let inner = directory.join("inner");
     fs::create_dir(&inner).unwrap();
     // All chunks of this file differ.
-    let large: Vec<u8> = (0..700_000_u32).flat_map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes()).collect();
+    let large: Vec<u8> = (0..700_000_u32).flat_map(|number| number.wrapping_mul(2_654_435_761).to_be_bytes()).collect();
     fs::write(directory.join("large"), &large).unwrap();
     fs::hard_link(directory.join("large"), inner.join("same")).unwrap();
     fs::write(inner.join(OsStr::from_bytes(b"line\nbreak\xff")), "odd name").unwrap();

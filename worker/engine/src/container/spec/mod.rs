@@ -91,7 +91,7 @@ pub fn resolv_conf(spec: &v1::ContainerSpec, node: &NodeDns) -> String {
         text.push_str(&format!("search {}\n", search.join(" ")));
     }
     let mut options = if dns.options.is_empty() { node.options.clone() } else { dns.options };
-    if !options.iter().any(|o| o.starts_with("ndots:")) {
+    if !options.iter().any(|option| option.starts_with("ndots:")) {
         options.push("ndots:0".to_owned());
     }
     text.push_str(&format!("options {}\n", options.join(" ")));
@@ -130,7 +130,7 @@ pub(crate) fn mount(mount: &v1::Mount, source: PathBuf) -> Result<Mount> {
     if mount.r#type() == MountType::Tmpfs {
         return Ok(Mount::Tmpfs {
             target,
-            size: u64::try_from(mount.tmpfs_size_bytes).ok().filter(|s| *s > 0),
+            size: u64::try_from(mount.tmpfs_size_bytes).ok().filter(|bytes| *bytes > 0),
             mode: (mount.tmpfs_mode != 0).then_some(mount.tmpfs_mode),
             read_only: mount.read_only,
             exec: mount.tmpfs_exec,
@@ -196,11 +196,11 @@ fn check_subpath(mount: &v1::Mount, subpath: &str) -> Result<()> {
 pub fn resources(wanted: &v1::ResourceRequirements, fine: &v1::FineLimits) -> Result<Resources> {
     let limits = wanted.limits.unwrap_or_default();
     Ok(Resources {
-        memory_bytes: u64::try_from(limits.memory_bytes).ok().filter(|b| *b > 0),
-        memory_swap: Some(wanted.memory_swap_bytes).filter(|b| *b != 0),
-        nano_cpus: u64::try_from(limits.nano_cpus).ok().filter(|n| *n > 0),
-        pids: Some(wanted.pids_limit).filter(|p| *p != 0),
-        memory_reservation: u64::try_from(fine.memory_reservation_bytes).ok().filter(|b| *b > 0),
+        memory_bytes: u64::try_from(limits.memory_bytes).ok().filter(|bytes| *bytes > 0),
+        memory_swap: Some(wanted.memory_swap_bytes).filter(|bytes| *bytes != 0),
+        nano_cpus: u64::try_from(limits.nano_cpus).ok().filter(|nano_cpus| *nano_cpus > 0),
+        pids: Some(wanted.pids_limit).filter(|limit| *limit != 0),
+        memory_reservation: u64::try_from(fine.memory_reservation_bytes).ok().filter(|bytes| *bytes > 0),
         cpu_shares: Some(fine.cpu_shares).filter(|shares| *shares > 0),
         cpuset_cpus: fine.cpuset_cpus.clone(),
         cpuset_mems: fine.cpuset_mems.clone(),
@@ -287,10 +287,10 @@ pub fn log_options(driver: Option<&v1::Driver>) -> LogOptions {
     let mut options = LogOptions::default();
     let Some(driver) = driver else { return options };
     options.discard = driver.name == "none";
-    if let Some(size) = driver.options.get("max-size").and_then(|t| units::size(t)) {
+    if let Some(size) = driver.options.get("max-size").and_then(|text| units::size(text)) {
         options.max_size = size.max(4096);
     }
-    if let Some(files) = driver.options.get("max-file").and_then(|t| t.parse().ok()) {
+    if let Some(files) = driver.options.get("max-file").and_then(|text| text.parse().ok()) {
         options.max_files = files;
     }
     options
@@ -359,7 +359,8 @@ pub(crate) fn of_container(record: &v1::LocalContainer, given: SpecInputs<'_>) -
     let process = process(&wanted, &given.image.config)?;
     let named = given.named.spec.clone().unwrap_or_default();
     let hostname = hostname(if wanted.hostname.is_empty() { given.named } else { record });
-    let own = given.named.networks.iter().find(|n| !n.address.is_empty()).map(own_addresses).unwrap_or_default();
+    let own =
+        given.named.networks.iter().find(|network| !network.address.is_empty()).map(own_addresses).unwrap_or_default();
     // The first name is the fully qualified name.
     let domain = Some(&named.domainname).filter(|domain| !domain.is_empty());
     let short = hostname.split_once('.').map(|(short, _)| short.to_owned());

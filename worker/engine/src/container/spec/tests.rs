@@ -6,7 +6,7 @@ use skep_image::Image;
 use super::*;
 
 fn words(words: &[&str]) -> Vec<String> {
-    words.iter().map(|w| (*w).to_owned()).collect()
+    words.iter().map(|word| (*word).to_owned()).collect()
 }
 
 fn pairs<T: FromIterator<(String, String)>>(pairs: &[(&str, &str)]) -> T {

@@ -143,7 +143,7 @@ impl Steps for NodeSteps {
         }
         if has_sandbox {
             let opened = self.0.0.networks.node.driver().open_sandbox(&entry.sandbox_id()).await;
-            opened.map_err(|e| Error::failed("the container's network namespace can't be created", &e))?;
+            opened.map_err(|error| Error::failed("the container's network namespace can't be created", &error))?;
             task.inspect(|task| task.set_sandbox_open(true));
         }
         Ok(())
@@ -223,7 +223,7 @@ impl Steps for NodeSteps {
         task.set_sandbox_open(false);
         let closed = self.0.0.networks.node.driver().close_sandbox(&entry.sandbox_id()).await;
         // The managers give the task's addresses away after this step, so it is repeated until it succeeds.
-        closed.map_err(|e| Error::failed("the container's network namespace can't be removed", &e))?;
+        closed.map_err(|error| Error::failed("the container's network namespace can't be removed", &error))?;
         self.0.0.networks.leave_node_networks(&task.container.task_id);
         self.0.discard_task_changes(entry);
         Ok(())

@@ -91,7 +91,11 @@ mod tests {
             (|_| {}, true, "exposes no TCP port"),
             (|_| {}, false, ""),
             (|image| image.cmd = None, false, "No command specified"),
-            (|image| image.volumes = (0..65).map(|n| format!("/{n}")).collect(), false, "more than 64 volumes"),
+            (
+                |image| image.volumes = (0..65).map(|number| format!("/{number}")).collect(),
+                false,
+                "more than 64 volumes",
+            ),
             (|image| image.stop_signal = Some("SIGNOPE".into()), false, "stop signal"),
         ];
         for (change, needs_port, expected) in table {

@@ -133,7 +133,9 @@ fn failed_check_error(
 fn unhealthy_error(probe: Option<&Probe>) -> String {
     const ERROR: &str = "task: unhealthy container";
     let Some(Probe { exit_code, output, .. }) = probe else { return ERROR.to_owned() };
-    let words = output.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
+    let words = output
+        .split(|character: char| character.is_whitespace() || character.is_control())
+        .filter(|word| !word.is_empty());
     let output = words.collect::<Vec<_>>().join(" ");
     match exit_code {
         // The probe could not be started, or has timed out.

@@ -97,7 +97,7 @@ impl TaskSteps for NodeSteps {
             // The process may never have started. So it counts as running only if the task has to end, and then gets
             // its signals.
             silent @ Err(skep_runtime::Error::Unresponsive(_)) if task.container.desired > Desired::Running => silent,
-            state => Ok(state.map_err(|e| Error::failed("the container can't be read", &e))?),
+            state => Ok(state.map_err(|error| Error::failed("the container can't be read", &error))?),
         };
         let stored = runtime.inspect(id).await.ok();
         let image_id = stored.as_ref().and_then(|stored| spec::label(&stored.labels, spec::IMAGE_LABEL));
@@ -244,7 +244,7 @@ impl TaskSteps for NodeSteps {
     async fn leftovers(&self) -> Result<Vec<OwnedTaskId>> {
         let runtime = &self.0.0.runtime;
         let mut left = Vec::new();
-        for id in runtime.list().await.map_err(|e| Error::Failed(error_chain(&e)))? {
+        for id in runtime.list().await.map_err(|error| Error::Failed(error_chain(&error)))? {
             // A container without a task label may belong to a user, and is kept.
             if let Ok(record) = runtime.inspect(&id).await {
                 left.extend(spec::label(&record.labels, spec::TASK_LABEL).map(str::to_owned));
@@ -260,7 +260,7 @@ impl TaskSteps for NodeSteps {
     async fn in_use(&self) -> Result<BTreeMap<OwnedTaskId, Exclusive>> {
         let runtime = &self.0.0.runtime;
         let mut used = BTreeMap::new();
-        for id in runtime.list().await.map_err(|e| Error::Failed(error_chain(&e)))? {
+        for id in runtime.list().await.map_err(|error| Error::Failed(error_chain(&error)))? {
             // The supervisor removes an unreadable container.
             let Ok(record) = runtime.inspect(&id).await else { continue };
             let label = |name| spec::label(&record.labels, name);

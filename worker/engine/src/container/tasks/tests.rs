@@ -331,12 +331,12 @@ async fn leftover_tasks_are_stopped_and_removed() {
 #[tokio::test(start_paused = true)]
 async fn a_container_that_can_not_be_created_again_has_failed_for_that_reason() {
     let world = World::running(Fake { recreates_badly: true, ..Fake::default() }).await;
-    let known = world.statuses.get("t").and_then(|s| s.container).map(|c| c.container_id);
+    let known = world.statuses.get("t").and_then(|status| status.container).map(|container| container.container_id);
     assert_eq!(known, Some(task_container_id(TaskId::new("t"))), "what inspecting a container takes");
     world.connected.send_replace(None);
     world.steps.exits.notify_one();
     world.reach(TaskState::Failed).await;
-    assert_eq!(world.statuses.get("t").map(|s| s.error), Some("the disk is full".to_owned()));
+    assert_eq!(world.statuses.get("t").map(|status| status.error), Some("the disk is full".to_owned()));
     let done = world.steps.done.lock().clone();
     assert_eq!(done[4..], ["start", "wait", "recreate", "close"], "its log stays");
 }
@@ -347,7 +347,7 @@ async fn a_manager_that_comes_back_during_the_pause_decides() {
     world.connected.send_replace(None);
     world.steps.exits.notify_one();
     tokio::time::sleep(RECONNECT_GRACE - Duration::from_millis(1)).await;
-    assert_eq!(world.statuses.get("t").map(|s| s.state()), Some(TaskState::Running));
+    assert_eq!(world.statuses.get("t").map(|status| status.state()), Some(TaskState::Running));
     world.connected.send_replace(Some("manager".to_owned()));
     world.reach(TaskState::Failed).await;
 }
@@ -388,14 +388,14 @@ async fn an_exit_without_a_daemon_is_reported_by_the_next_daemon() {
 async fn reported_times_survive_a_restart_of_the_daemon() {
     let running = Facts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..Facts::default() };
     let world = World::running(Fake { found: running, ..Fake::default() }).await;
-    assert_eq!(world.statuses.get("t").map(|s| s.at_ns), Some(1_000));
+    assert_eq!(world.statuses.get("t").map(|status| status.at_ns), Some(1_000));
     let why = Some("its supervisor was killed".to_owned());
     let exit = Exit { code: 255, error: why, at_ns: 3_000, ..Exit::default() };
     let found = Facts { container: Container::Exited(exit), sandbox: Sandbox::Closed, image: true, ..Facts::default() };
     let world = World::new(Fake { found, ..Fake::default() });
     world.want(Some(TaskState::Running));
     world.reach(TaskState::Failed).await;
-    let said = world.statuses.get("t").map(|s| (s.at_ns, s.lost, s.error));
+    let said = world.statuses.get("t").map(|status| (status.at_ns, status.lost, status.error));
     assert_eq!(said, Some((3_000, true, "task: non-zero exit (255): its supervisor was killed".to_owned())));
 }
 
@@ -427,7 +427,7 @@ async fn a_container_that_can_not_be_read_is_looked_at_again_and_never_started()
     world.want(Some(TaskState::Running));
     tokio::time::sleep(RECOVERY_TIMEOUT).await;
     world.reach(TaskState::Failed).await;
-    assert_eq!(world.statuses.get("t").map(|s| s.error), Some("its record is torn".to_owned()));
+    assert_eq!(world.statuses.get("t").map(|status| status.error), Some("its record is torn".to_owned()));
     assert_eq!(*world.steps.done.lock(), ["remove", "close"]);
 }
 
