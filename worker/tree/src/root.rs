@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
+use std::sync::LazyLock;
 
 use rustix::fs::{
     AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, chmod, chownat, mkdirat, openat, openat2, readlinkat, statat,
@@ -208,16 +209,39 @@ pub fn lookup(directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<Option<Stat
     }
 }
 
+/// The names in a directory, in the order of the file system. Takes the same memory for a directory of any size.
+pub fn unsorted_names(directory: impl AsFd) -> io::Result<impl Iterator<Item = io::Result<OsString>>> {
+    let name_of = |entry: rustix::fs::DirEntry| OsStr::from_bytes(entry.file_name().to_bytes()).to_owned();
+    let all = Dir::read_from(directory)?.map(move |entry| Ok(name_of(entry?)));
+    Ok(all.filter(|name| !matches!(name, Ok(name) if name == "." || name == "..")))
+}
+
 /// Names in a directory, sorted.
+///
+/// # Errors
+/// The directory can't be read, or its names take more than a sixteenth of the machine's memory. A container can create
+/// millions of hard links with a few inodes, and must not exhaust the daemon's memory with them.
 pub fn names(directory: impl AsFd) -> io::Result<Vec<OsString>> {
-    let mut names = Vec::new();
-    for entry in Dir::read_from(directory)? {
+    static MAX_BYTES: LazyLock<usize> = LazyLock::new(|| {
+        let machine = rustix::system::sysinfo();
+        usize::try_from(machine.totalram / 16 * u64::from(machine.mem_unit)).unwrap_or(usize::MAX)
+    });
+    names_within(directory, *MAX_BYTES)
+}
+
+fn names_within(directory: impl AsFd, max_bytes: usize) -> io::Result<Vec<OsString>> {
+    let (mut names, mut bytes) = (Vec::new(), 0);
+    for name in unsorted_names(directory)? {
         skep_budget::check()?;
-        let entry = entry?;
-        let name = entry.file_name().to_bytes();
-        if name != b"." && name != b".." {
-            names.push(OsStr::from_bytes(name).to_owned());
+        let name = name?;
+        bytes += size_of::<OsString>() + name.len();
+        if bytes > max_bytes {
+            let count = names.len();
+            return Err(io::Error::other(format!(
+                "a directory has more than {count} entries, which is too many for this node's memory; use subdirectories"
+            )));
         }
+        names.push(name);
     }
     names.sort_unstable();
     Ok(names)
@@ -378,5 +402,15 @@ mod tests {
             done.store(true, Ordering::Relaxed);
             opened.unwrap();
         });
+    }
+
+    #[test]
+    fn a_directory_whose_names_exceed_the_limit_is_an_error() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        ["b", "a"].iter().try_for_each(|name| std::fs::write(directory.path().join(name), ""))?;
+        let opened = std::fs::File::open(directory.path())?;
+        assert_eq!(names_within(&opened, 100)?, ["a", "b"]);
+        assert!(names_within(&opened, 30).is_err_and(|error| error.to_string().contains("too many")));
+        Ok(())
     }
 }

@@ -61,7 +61,8 @@ fn add(
     linked: &mut HashSet<(u64, u64)>,
     stop: &CancellationToken,
 ) -> io::Result<()> {
-    for name in root::names(directory)? {
+    for name in root::unsorted_names(directory)? {
+        let name = name?;
         if stop.is_cancelled() {
             return Err(io::ErrorKind::Interrupted.into());
         }
