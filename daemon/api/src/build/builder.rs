@@ -7,7 +7,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use procfs::{Current as _, Meminfo};
 use skep_budget::Budget;
 use skep_build::{
     BuildBackend, Built, Execution, Options, Outgoing, Output, Plan, Printer, Progress, Repository, StepNetwork,
@@ -34,8 +33,6 @@ use crate::{ApiError, Images};
 const MAX_BYTES: usize = 512 << 20;
 /// How long the build of a token may take: more than most pipelines allow for a job.
 const TOKEN_TIMEOUT: Duration = Duration::from_hours(2);
-/// The most processes and threads of each of its commands: enough for a compiler on a large machine.
-const TOKEN_PIDS: i64 = 2048;
 
 /// A received build context.
 #[derive(Clone, Debug)]
@@ -247,14 +244,11 @@ struct Sandbox {
     limits: StepLimits,
 }
 
-/// The command of a token gets at most half of the machine's memory, and no more swap than that.
+/// The limits that the client asks for. The commands of a restricted stack also count for its quotas.
 fn step_limits(limits: &skep_build::Limits, restricted_stack: Option<String>) -> StepLimits {
-    let is_restricted = restricted_stack.is_some();
-    let most = Meminfo::current().ok().filter(|_| is_restricted).map(|memory| memory.mem_total / 2);
     let resources = Resources {
-        memory_bytes: limits.memory.into_iter().chain(most).min(),
-        memory_swap: limits.memory_swap.filter(|_| !is_restricted),
-        pids: is_restricted.then_some(TOKEN_PIDS),
+        memory_bytes: limits.memory,
+        memory_swap: limits.memory_swap,
         restricted_stack,
         nano_cpus: limits.nano_cpus,
         cpu_shares: limits.cpu_shares,
