@@ -62,7 +62,8 @@ impl SubscribedLogs {
 async fn compile(options: Option<&LogOptions>) -> io::Result<Option<LinePattern>> {
     let Some(options) = options.filter(|options| !options.grep.is_empty()) else { return Ok(None) };
     let (budget, text) = (Account::search_step(&options.account).await?, options.grep.clone());
-    budget.run_blocking(move || LinePattern::new(&text)).await?.map(Some).map_err(io::Error::other)
+    let account = options.account.clone();
+    budget.run_blocking(move || LinePattern::for_account(&text, &account)).await?.map(Some).map_err(io::Error::other)
 }
 
 /// Opens the logs of a subscription. With `history`, also returns since when they are complete. Blocks.

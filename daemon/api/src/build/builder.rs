@@ -158,7 +158,7 @@ impl Builder {
         let store = self.images.store();
         let (root, workspace) = spawn_blocking(move || open(&store, &id)).await??;
         Ok(pipe::download(|writer| async move {
-            spawn_blocking(move || {
+            skep_budget::on_own_thread(move || {
                 let packed = skep_image::pack_files(&root, (0, 0), writer);
                 drop(workspace);
                 packed.map_err(ApiError::internal)

@@ -98,8 +98,9 @@ fn options(params: &Params) -> Result<LogOptions, ApiError> {
 /// Parses the query parameters for tasks, which have Skep's own two as well.
 fn task_options(params: &Params, caller: &Caller) -> Result<LogOptions, ApiError> {
     let (options, grep) = (options(params)?, params.text("grep").to_owned());
+    let account = caller.account().unwrap_or_default().to_owned();
     if !grep.is_empty() {
-        skep_budget::aside(|| LinePattern::new(&grep))
+        skep_budget::aside(|| LinePattern::for_account(&grep, &account))
             .map_err(|error| ApiError::bad_request(format!("invalid pattern: {error}")))?;
     }
     Ok(LogOptions {
@@ -107,7 +108,7 @@ fn task_options(params: &Params, caller: &Caller) -> Result<LogOptions, ApiError
         history: params.flag("history") || !grep.is_empty(),
         follow: options.follow && !(1..=clock::now_ns()).contains(&options.until_ns),
         grep,
-        account: caller.account().unwrap_or_default().to_owned(),
+        account,
         ..options
     })
 }

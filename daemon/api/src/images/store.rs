@@ -122,7 +122,7 @@ impl Images {
                 let names: Vec<&str> = stored.iter().map(String::as_str).collect();
                 store.save(&names, writer)
             };
-            tokio::task::spawn_blocking(save).await.map_err(std::io::Error::other)?.map_err(std::io::Error::other)
+            skep_budget::on_own_thread(save).await.map_err(std::io::Error::other)?.map_err(std::io::Error::other)
         }))
     }
 

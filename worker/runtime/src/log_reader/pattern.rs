@@ -29,8 +29,10 @@ const MAX_CACHE_BYTES: usize = 1 << 20;
 /// The most states times bytes of a match that can't be stopped: about 10 ms.
 const MAX_UNCHECKED_WORK: usize = 1 << 20;
 
-/// A permit for each byte of all larger expressions of this process. Small ones are never refused.
-static LARGE_BYTES: Semaphore = Semaphore::const_new(64 << 20);
+/// A permit for each byte of the larger expressions of this process. Small ones are never refused. Tokens can't take the
+/// memory of administrators.
+static ADMINISTRATORS_BYTES: Semaphore = Semaphore::const_new(32 << 20);
+static TOKENS_BYTES: Semaphore = Semaphore::const_new(32 << 20);
 
 /// Why a text is no [`LinePattern`].
 #[derive(Debug, thiserror::Error)]
@@ -98,13 +100,19 @@ fn compile_for_library(tree: &Hir) -> Option<(Regex, Mutex<Cache>)> {
 }
 
 impl LinePattern {
-    /// Compiles an expression.
+    /// Compiles an expression for an administrator.
     pub fn new(text: &str) -> Result<Self, Error> {
+        Self::for_account(text, "")
+    }
+
+    /// Compiles an expression for the account of a token. Empty: for an administrator.
+    pub fn for_account(text: &str, account: &str) -> Result<Self, Error> {
         if text.chars().count() > MAX_CHARS {
             return Err(Error::TooLong);
         }
         let tree = regex_syntax::parse(text).map_err(|error| Error::Syntax(error.into()))?;
-        let matcher = Matcher::new(&tree, &LARGE_BYTES)?;
+        let memory = if account.is_empty() { &ADMINISTRATORS_BYTES } else { &TOKENS_BYTES };
+        let matcher = Matcher::new(&tree, memory)?;
         let parts = if let HirKind::Concat(parts) = tree.kind() { parts } else { std::slice::from_ref(&tree) };
         // Each match contains a match of each end of the sequence. The longest texts are probably the rarest.
         let ends =
