@@ -119,13 +119,19 @@ fn directories(engine: &Engine, unit: Unit) -> Vec<(ConsumerId, PathBuf)> {
     for (kind, directories) in by_kind {
         for (name, path) in directories {
             // A directory in the btrfs image for standby copies takes bytes of the disk, but no inodes.
-            let place = if unit == Unit::Inodes { path.as_path() } else { volumes.directory() };
+            let place = if unit == Unit::Bytes && is_on_btrfs(&path) { volumes.directory() } else { path.as_path() };
             if device(place) == data_device {
                 found.push((ConsumerId { kind, name, task_id: String::new() }, path));
             }
         }
     }
     found
+}
+
+/// Each subvolume of btrfs has a device number of its own, which says nothing about its disk.
+fn is_on_btrfs(path: &Path) -> bool {
+    const BTRFS_MAGIC: rustix::fs::FsWord = 0x9123_683e;
+    rustix::fs::statfs(path).is_ok_and(|file_system| file_system.f_type == BTRFS_MAGIC)
 }
 
 /// Each directory gets an equal share of the remaining time, so one with many files can't hide the others. In a second
