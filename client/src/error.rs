@@ -26,9 +26,6 @@ pub enum Error {
     /// The node has reported an error within a stream, after a successful status.
     #[error("{0}")]
     Stream(String),
-    /// The node's binary does not have one of Skep's own routes yet.
-    #[error("{}", too_old(.0))]
-    TooOld(&'static str),
     /// The user has selected no node, and this system can't be one.
     #[error("{}", no_node())]
     NoNode,
@@ -109,17 +106,6 @@ impl Error {
         self.status() == Some(StatusCode::NOT_FOUND)
     }
 
-    /// For a request about an object that exists: "not found" is then about the route.
-    pub(crate) fn or_too_old(self, action: &'static str) -> Self {
-        if self.is_not_found() { Self::TooOld(action) } else { self }
-    }
-
-    /// Like [`Self::or_too_old`], for a request whose object may be missing too.
-    pub(crate) fn or_without_route(self, action: &'static str) -> Self {
-        let is_about_route = matches!(&self, Self::Response { message, .. } if message == "page not found");
-        if is_about_route { self.or_too_old(action) } else { self }
-    }
-
     /// Whether the object has changed since it was read.
     pub fn is_version_conflict(&self) -> bool {
         matches!(self, Self::Response { message, .. } if OUT_OF_SEQUENCE.is_in(message))
@@ -149,10 +135,6 @@ impl<T> OrNone<T> for Result<T> {
 /// Replaces `docker` with `skep` in commands that the node's messages suggest.
 pub fn rename_commands(message: &str) -> String {
     message.replace("\"docker ", "\"skep ")
-}
-
-fn too_old(action: &str) -> Hinted {
-    Hinted::new(format!("the daemon is too old to {action}"), "upgrade it, or use the `skep` of its version")
 }
 
 fn no_node() -> Hinted {

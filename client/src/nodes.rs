@@ -39,7 +39,7 @@ impl Nodes<'_> {
     /// Says what a drain of a node would do. `with`: the nodes that are drained at the same time.
     pub async fn forecast_drain(self, node: &Node, with: &[String]) -> Result<DrainOutlook> {
         let request = self.0.get(format!("{}/drain", path(node.id()))).params(&ForecastQuery { with: with.to_vec() });
-        request.json().await.map_err(|error| error.or_too_old("drain a node for this client"))
+        request.json().await
     }
 
     /// Moves the tasks of a node to other nodes. Returns the moves of volumes that come first.

@@ -15,6 +15,8 @@ use tokio_util::io::StreamReader;
 
 use crate::{Error, Result};
 
+const UNKNOWN_ROUTE: &str = "the daemon does not support this request; check with `skep version` that it is Skep, and not older than this client";
+
 /// Maximum length of one JSON message in a stream, in bytes.
 const MAX_LINE: usize = 1 << 20;
 
@@ -74,6 +76,8 @@ impl Response {
             Ok(body) => body.message,
             Err(_) => format!("{status}: {}", String::from_utf8_lossy(&bytes).trim()),
         };
+        // Docker's answer, and Skep's, for a route that does not exist.
+        let message = if message == "page not found" { UNKNOWN_ROUTE.to_owned() } else { message };
         Err(Error::Response { status, message })
     }
 

@@ -56,13 +56,13 @@ impl<'a> Services<'a> {
     /// Replaces the tasks of a service, unless it has changed since `current` was read. They keep their image.
     pub async fn restart(self, current: &Service) -> Result<Updated> {
         let request = self.0.post(format!("{}/restart", path(&current.id))).version(Some(&current.version));
-        request.json().await.map_err(|error| error.or_without_route("restart a service"))
+        request.json().await
     }
 
     /// Starts a task of a service for one command. The task ends when the result is dropped.
     pub async fn run(self, service: &str) -> Result<Messages<OneOffStatus>> {
         let request = self.0.post(format!("{}/run", path(service)));
-        request.messages().await.map_err(|error| error.or_without_route("run a command for a service"))
+        request.messages().await
     }
 
     fn change(self, current: &Service) -> Request<'a> {

@@ -12,36 +12,32 @@ pub struct Stacks<'a>(pub(crate) &'a Client);
 impl Stacks<'_> {
     /// Lists the stacks, each with its newest revision.
     pub async fn list(self) -> Result<Vec<StackDetails>> {
-        self.0.get("/stacks").json().await.map_err(|error| error.or_too_old("list stacks"))
+        self.0.get("/stacks").json().await
     }
 
     /// Reads a stack, with its revisions and the progress of its deployment.
     pub async fn get(self, stack: &str) -> Result<StackDetails> {
-        self.0.get(path(stack)).json().await.map_err(|error| error.or_without_route("describe stacks"))
+        self.0.get(path(stack)).json().await
     }
 
     /// Stores a revision, or only asks for its plan. The managers deploy it after the call has returned.
     pub async fn deploy(self, stack: &str, request: &DeployRequest) -> Result<DeployAnswer> {
-        let answer = self.0.post(format!("{}/deploy", path(stack))).body(request).json().await;
-        answer.map_err(|error| error.or_too_old("deploy stacks"))
+        self.0.post(format!("{}/deploy", path(stack))).body(request).json().await
     }
 
     /// Like [`Self::deploy`], with the content of an earlier revision.
     pub async fn rollback(self, stack: &str, request: &RollbackRequest) -> Result<DeployAnswer> {
-        let answer = self.0.post(format!("{}/rollback", path(stack))).body(request).json().await;
-        answer.map_err(|error| error.or_without_route("roll back stacks"))
+        self.0.post(format!("{}/rollback", path(stack))).body(request).json().await
     }
 
     /// Lets a stack follow a repository, or ends its pause. The newest commit is deployed after the call has returned.
     pub async fn follow(self, stack: &str, request: &FollowRequest) -> Result<FollowAnswer> {
-        let answer = self.0.post(format!("{}/source", path(stack))).body(request).json().await;
-        answer.map_err(|error| error.or_without_route("follow repositories"))
+        self.0.post(format!("{}/source", path(stack))).body(request).json().await
     }
 
     /// Ends the following of a repository.
     pub async fn unfollow(self, stack: &str) -> Result<()> {
-        let answer = self.0.delete(format!("{}/source", path(stack))).done().await;
-        answer.map_err(|error| error.or_without_route("follow repositories"))
+        self.0.delete(format!("{}/source", path(stack))).done().await
     }
 
     /// For Git sync: polls the repository.
@@ -61,7 +57,7 @@ impl Stacks<'_> {
 
     /// Starts the removal of a stack. It is listed until its tasks have stopped.
     pub async fn remove(self, stack: &str) -> Result<StackRemoval> {
-        self.0.delete(path(stack)).json().await.map_err(|error| error.or_without_route("remove stacks"))
+        self.0.delete(path(stack)).json().await
     }
 }
 

@@ -41,7 +41,7 @@ impl<'a> Swarm<'a> {
 
     /// What is wrong in the swarm. A manager answers also without a quorum.
     pub async fn health(self) -> Result<HealthReport> {
-        self.0.get("/conditions").json().await.map_err(|error| error.or_too_old("report the health of the swarm"))
+        self.0.get("/conditions").json().await
     }
 
     /// What is wrong with a node, service, stack or volume.
@@ -51,7 +51,7 @@ impl<'a> Swarm<'a> {
 
     /// Follows the changes of the swarm's objects. It does not say what has changed.
     pub async fn changes(self) -> Result<Messages<StateSignal>> {
-        self.0.get("/swarm/changes").messages().await.map_err(|error| error.or_without_route("report changes"))
+        self.0.get("/swarm/changes").messages().await
     }
 
     /// Creates a swarm. Returns the id of the node.
@@ -87,10 +87,7 @@ impl<'a> Swarm<'a> {
     /// Changes the settings that Docker lacks.
     pub async fn change_settings(self, settings: &SwarmSettings) -> Result<()> {
         let request = self.0.post("/swarm/settings").body(settings);
-        request
-            .done()
-            .await
-            .map_err(|error| error.or_too_old("take the timeout for disconnected nodes from this client"))
+        request.done().await
     }
 
     /// Replaces a credential by a new random one.

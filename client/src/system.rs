@@ -170,6 +170,6 @@ impl System<'_> {
 
     /// Reads what nodes and services have used over time; on a manager, the metrics of all nodes.
     pub async fn history(self, query: &HistoryQuery) -> Result<History> {
-        self.0.get("/history").params(query).json().await.map_err(|error| error.or_without_route("keep a history"))
+        self.0.get("/history").params(query).json().await
     }
 }

@@ -11,7 +11,7 @@ use futures::{Stream, StreamExt};
 use skep_client::containers::ContainerExt;
 use skep_client::services::ContainerSpecExt;
 use skep_client::swarm::MembershipExt;
-use skep_client::{Client, Error, Filters, Frames, LogOptions, Result};
+use skep_client::{Client, Filters, Frames, LogOptions, Result};
 use skep_model::docker::LocalNodeState;
 use skep_model::history::HistoryQuery;
 use skep_model::usage::{ContainerUsage, UsageQuery};
@@ -65,10 +65,7 @@ pub(crate) fn updates<'a>(client: &'a Client, known_role: &'a Cell<NodeRole>) ->
         if !is_manager() {
             return Ok(None);
         }
-        match client.swarm().health().await {
-            Err(Error::TooOld(_)) => Ok(None),
-            report => Ok(Some(Box::new(report?))),
-        }
+        Ok(Some(Box::new(client.swarm().health().await?)))
     };
     let objects = move || async move { if is_manager() { inventory(client).await } else { Ok(Inventory::default()) } };
     let trends = move || async move {

@@ -99,7 +99,7 @@ pub(crate) type Fetched<T> = Result<T, FetchError>;
 #[derive(Debug)]
 pub(crate) enum Update {
     Role(Fetched<NodeRole>),
-    /// `None`: the node is no manager, or too old.
+    /// `None`: the node is no manager.
     Health(Fetched<Option<Box<HealthReport>>>),
     Inventory(Fetched<Inventory>),
     Usage(Fetched<LiveUsage>),

@@ -157,7 +157,7 @@ pub(crate) async fn list_quotas(swarm: Swarm) -> Result<Json<Vec<QuotaSummary>>,
         default: view.is_default,
         stack: view.stack,
     };
-    // A leader with an earlier version also lists disk quotas.
+    // A leader of 1865e963 also lists disk quotas.
     let known = views.into_iter().filter(|view| v1::QuotaKind::try_from(view.kind).is_ok());
     Ok(Json(known.map(summary).collect()))
 }
@@ -187,7 +187,7 @@ pub(crate) async fn change_quotas(
     for (name, limit) in &change.set {
         request.set.push(v1::Quota { kind: kind(name)?, limit: limit.unwrap_or(quotas::UNLIMITED) });
     }
-    swarm.control().await?.change_quotas(swarm.call(request)).await.map_err(of_leader)?;
+    swarm.control().await?.change_quotas(swarm.call(request)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -217,16 +217,6 @@ pub(crate) async fn audit(
         AuditRecord { at: rfc3339(at_ns), actor, source, node, request, object, stack, status, refusal }
     };
     Ok(Json(entries.into_iter().map(record).collect()))
-}
-
-fn of_leader(status: tonic::Status) -> ApiError {
-    if status.code() != tonic::Code::Unimplemented {
-        return status.into();
-    }
-    ApiError::bad_request(skep_common::Hinted::new(
-        "the leader runs a version of Skep that does not know this request",
-        "complete the upgrade with `skep upgrade`",
-    ))
 }
 
 fn rights_in(TokenRights { role, all_stacks, mut stacks, logs, exec }: TokenRights) -> Result<v1::Rights, ApiError> {

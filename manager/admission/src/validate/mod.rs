@@ -104,8 +104,7 @@ pub fn cluster(cluster: &Cluster, mut spec: ClusterSpec) -> Result<ClusterSpec, 
     if heartbeat > MAX_DURATION {
         return Err(invalid("Dispatcher.HeartbeatPeriod", "a period is at most one year"));
     }
-    // A longer timeout that an earlier version has stored does not prevent other changes.
-    if spec.disconnected_timeout() > MAX_DURATION.max(cluster.spec().disconnected_timeout()) {
+    if spec.disconnected_timeout() > MAX_DURATION {
         return Err(invalid("DisconnectedTimeout", "a period is at most one year"));
     }
     if expiry > 100 * MAX_DURATION {

@@ -127,7 +127,7 @@ impl KeptLogs {
         mark_removed(service, SystemTime::now())
     }
 
-    /// Earlier versions named the directory `SERVICE.STACK` in a restricted stack, so a service can have two.
+    /// 1865e963 named the directory `SERVICE.STACK` in a restricted stack, so a service can have two.
     fn of_service(&self, service_id: &str) -> io::Result<Vec<PathBuf>> {
         let mut found = directories(&self.0)?;
         found.retain(|directory| directory.file_prefix().is_some_and(|name| name == service_id));

@@ -28,7 +28,7 @@ use cgroup_limit::{Consumer, SharedCapacity};
 // No id of a container begins with an underscore.
 const STACK: &str = "_stack.";
 const GROUP: &str = "_group.";
-/// Earlier versions put restricted stacks below this cgroup. It exists until their containers have ended.
+/// 1865e963 put restricted stacks below this cgroup. It exists until their containers have ended.
 const EARLIER_RESTRICTED: &str = "_tokens";
 
 /// What containers don't get of the machine. `None`: a default that depends on the machine's size.

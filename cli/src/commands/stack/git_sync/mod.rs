@@ -101,7 +101,7 @@ async fn deploy(client: &Client, stack: &str, attempt: u64, order: GitSyncOrder)
     if answer.decision == DeployDecision::Unconfirmed {
         let hint =
             format!("if that is intended, deploy this commit yourself, with its .env: skep stack deploy {stack}");
-        // A leader of an earlier version sends only notes.
+        // A leader of 1865e963 sends only notes.
         let risks = if answer.risks.is_empty() { &answer.notes } else { &answer.risks };
         bail!(Hinted::new(format!("it puts data at risk: {}", risks.join("; ")), hint));
     }

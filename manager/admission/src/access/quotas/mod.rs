@@ -174,6 +174,8 @@ pub fn change(state: &State, request: &ChangeQuotasRequest) -> Result<Vec<Action
     request.set.iter().try_for_each(check_limit)?;
     let mut next = records::record(state, &request.stack).as_ref().clone();
     next.quotas.retain(|old| !request.reset.contains(&old.kind) && request.set.iter().all(|new| new.kind != old.kind));
+    // 1865e963 had disk quotas, which no request can reset now.
+    next.quotas.retain(|old| QuotaKind::try_from(old.kind).is_ok());
     next.quotas.extend(&request.set);
     next.quotas.sort_by_key(|quota| quota.kind);
     Ok(records::store(next).into_iter().collect())
