@@ -91,7 +91,7 @@ async fn set(client: &Client, flags: QuotaFlags) -> Result<()> {
     }
     client.access().change_quotas(&stack, &change).await?;
     for quota in client.access().quotas().await?.iter().filter(|quota| quota.stack == stack) {
-        if quota.limit.is_some() && quota.used > quota.limit {
+        if quota.limit.is_some_and(|limit| quota.used > limit) {
             warning(&format!("stack {stack} exceeds its quota \"{}\" already, and can't grow", quota.kind));
         }
     }
@@ -107,7 +107,7 @@ async fn ls(client: &Client, stack: Option<&str>, format: Option<&str>) -> Resul
     let mut table = Table::new(&rows);
     table.column("Stack", "STACK", |quota| &quota.stack).essential();
     table.column("Kind", "KIND", |quota| &quota.kind).essential();
-    table.column("Used", "USED", |quota| quota.used.map(|used| amount(quota, used)).unwrap_or_default()).essential();
+    table.column("Used", "USED", |quota| amount(quota, quota.used)).essential();
     table
         .column("Limit", "LIMIT", |quota| quota.limit.map_or("unlimited".to_owned(), |limit| amount(quota, limit)))
         .essential();

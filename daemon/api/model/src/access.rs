@@ -141,8 +141,8 @@ pub struct QuotaSummary {
     pub kind: String,
     /// Absent: no limit.
     pub limit: Option<u64>,
-    /// What counts against it now. Absent only for the disk quotas of earlier versions.
-    pub used: Option<u64>,
+    /// What counts against it now.
+    pub used: u64,
     /// It is the default for restricted stacks.
     pub default: bool,
 }

@@ -153,7 +153,7 @@ pub(crate) async fn list_quotas(swarm: Swarm) -> Result<Json<Vec<QuotaSummary>>,
     let summary = |view: v1::QuotaView| QuotaSummary {
         kind: quotas::name(view.kind()),
         limit: Some(view.limit).filter(|limit| *limit < quotas::UNLIMITED),
-        used: Some(view.used),
+        used: view.used,
         default: view.is_default,
         stack: view.stack,
     };
