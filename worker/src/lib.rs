@@ -32,7 +32,7 @@
 //! 6. An update only prepares the next task (`manager/plan/src/orchestrate/step.rs`). Its node only gets the images,
 //!    and reports the task as ready (`worker/lifecycle/src/lifecycle.rs`). The old task stops after that.
 //! 7. Two nodes keep each used image that no registry has (`manager/plan/src/images/copies.rs`). Before a prune or the
-//!    clean-up (`daemon/src/image_cleaner.rs`) removes images, the node asks a manager which of them are in use.
+//!    clean-up (`daemon/src/disk_cleaner.rs`) removes images, the node asks a manager which of them are in use.
 #![forbid(unsafe_code)]
 
 pub mod assignments;

@@ -181,7 +181,7 @@ pub(super) fn merge(options: &Options, file: File) -> Result<Config, Error> {
         },
         images: Policy {
             leftovers_after: match file.remove_leftover_images_after.as_deref() {
-                None => Some(crate::image_cleaner::LEFTOVERS_AFTER),
+                None => Some(crate::disk_cleaner::LEFTOVERS_AFTER),
                 Some("never") => None,
                 Some(text) => Some(age("remove-leftover-images-after", text)?),
             },

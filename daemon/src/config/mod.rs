@@ -15,7 +15,7 @@ use skep_runtime::LogRetention;
 use skep_worker::netdrv::Balancing;
 
 use self::merge::{File, merge};
-pub use crate::image_cleaner::Policy;
+pub use crate::disk_cleaner::Policy;
 
 /// The settings file if `--config` is not set. This file need not exist.
 pub const DEFAULT_FILE: &str = "/etc/skep/skep.toml";

@@ -94,6 +94,8 @@ fn a_node_under_disk_pressure_frees_what_it_can_names_the_consumers_and_keeps_th
     node.skep("service rm old_app")?;
     let (kept_logs, build_cache) = ("containers/.logs -name '*.log*' -type f", "images -name large");
     node.wait_for_files(kept_logs, true)?;
+    node.skep("service create --detach --name crashed --restart-condition none busybox touch /core")?;
+    node.wait_for_files("containers -name core", true)?;
     let replaced = node.build(&format!("{DOCKERFILE}ENV VERSION=1\n"))?;
     let current = node.build(&format!("{DOCKERFILE}ENV VERSION=2\n"))?;
     node.wait_for_files(build_cache, true)?;
@@ -106,6 +108,8 @@ fn a_node_under_disk_pressure_frees_what_it_can_names_the_consumers_and_keeps_th
     let seen = node.status_for_token(&token)?;
     ensure!(seen.contains("inodes (too many files)") && !seen.contains("system df"), "{seen}");
     node.wait_for_files(build_cache, false)?;
+    node.wait_for_files("containers -name core", false)?;
+    node.skep("service rm crashed")?;
     node.wait_for_files(kept_logs, false)?;
     eventually("the removal of the replaced image", || {
         ensure!(node.skep(&format!("image inspect {replaced}")).is_err(), "it is still there");

@@ -1,5 +1,5 @@
-//! Removes unused images: old ones, and more when the disk is nearly full. Under disk pressure, it removes the build
-//! cache first. [`select`] decides and is pure.
+//! Frees disk space. Removes unused images: old ones, and more when the disk is nearly full. Under disk pressure, it
+//! removes the build cache and the containers of ended tasks first. [`select`] decides about images, and is pure.
 //!
 //! By default only *leftovers* are removed: images that came for tasks or were replaced by a newer build. The settings
 //! can extend this to the images of users. An image that a container uses, or that a service or a rollback needs, is
@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use skep_api::Images;
+use skep_engine::Engine;
 use skep_image::{ImageUse, Store};
 use skep_tree::{DiskUsage, Supply};
 use tokio::task::spawn_blocking;
@@ -90,7 +91,7 @@ impl Policy {
 }
 
 /// Runs until it is dropped.
-pub(crate) async fn run(policy: Policy, store: Arc<Store>, images: Images) {
+pub(crate) async fn run(policy: Policy, store: Arc<Store>, images: Images, engine: Engine) {
     let pause = policy.leftovers_after.unwrap_or(DISK_INTERVAL).clamp(Duration::from_secs(1), DISK_INTERVAL);
     // The time of the last clean-up, and whether it has failed.
     let mut last: Option<(Instant, bool)> = None;
@@ -100,10 +101,14 @@ pub(crate) async fn run(policy: Policy, store: Arc<Store>, images: Images) {
         if last.is_some_and(|(at, has_failed)| at.elapsed() < policy.interval(disk, has_failed)) {
             continue;
         }
-        if disk.is_under_pressure
-            && let Err(error) = remove_build_cache(Arc::clone(&store)).await
-        {
-            tracing::warn!(error = format!("{error:#}"), "the build cache can't be removed");
+        if disk.is_under_pressure {
+            if let Err(error) = remove_build_cache(Arc::clone(&store)).await {
+                tracing::warn!(error = format!("{error:#}"), "the build cache can't be removed");
+            }
+            let containers = engine.containers().remove_ended_tasks().await;
+            if containers > 0 {
+                tracing::info!(containers, "containers of ended tasks removed under disk pressure");
+            }
         }
         let removed = remove_images(policy, &store, &images).await;
         // A node that has just started has no session yet.
