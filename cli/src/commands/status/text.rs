@@ -1,6 +1,6 @@
 //! Formats a report: each cause, and indented below it what suffers.
 
-use skep_model::conditions::{Condition, HealthReport, Severity, SwarmTotals};
+use skep_model::conditions::{Condition, ConditionKind, HealthReport, Severity, SwarmTotals};
 
 use crate::ui::style::Tone;
 use crate::ui::{changes, failure, human};
@@ -63,6 +63,8 @@ struct TreePosition {
     depth: usize,
     is_shown: bool,
     effects: usize,
+    /// The consumers of a disk explain its condition, so its effects must not hide them.
+    consumers: usize,
 }
 
 /// Only the conditions of a report.
@@ -72,8 +74,11 @@ pub(super) fn conditions(report: &HealthReport, width: usize, all: bool) -> Stri
     for condition in &report.conditions {
         let (depth, has_room) = match condition.cause.and_then(|cause| positions.get_mut(cause as usize)) {
             Some(cause) => {
-                cause.effects += 1;
-                (cause.depth + 1, cause.is_shown && cause.effects <= MAX_EFFECTS)
+                let siblings =
+                    if condition.kind == ConditionKind::DiskUsage { &mut cause.consumers } else { &mut cause.effects };
+                *siblings += 1;
+                let has_room = *siblings <= MAX_EFFECTS;
+                (cause.depth + 1, cause.is_shown && has_room)
             }
             None => (0, true),
         };
@@ -83,7 +88,7 @@ pub(super) fn conditions(report: &HealthReport, width: usize, all: bool) -> Stri
         if is_shown {
             text += &lines;
         }
-        positions.push(TreePosition { depth, is_shown, effects: 0 });
+        positions.push(TreePosition { depth, is_shown, ..TreePosition::default() });
     }
     let hidden = positions.iter().filter(|position| !position.is_shown).count() as u64;
     match (hidden, report.omitted) {

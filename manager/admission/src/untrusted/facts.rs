@@ -210,7 +210,7 @@ fn is_own_consumer(consumer: &DiskConsumer, source: &Reporter<'_>) -> bool {
             task_id.is_empty() && !name.is_empty() && volume_name(name.clone()).is_some()
         }
         Ok(DiskConsumerKind::WritableLayer | DiskConsumerKind::Logs) => is_own_container(task_id, name, source),
-        Ok(DiskConsumerKind::PoolHeadroom) => task_id.is_empty() && name.is_empty(),
+        Ok(DiskConsumerKind::PoolHeadroom | DiskConsumerKind::Other) => task_id.is_empty() && name.is_empty(),
         Err(_) => false,
     }
 }

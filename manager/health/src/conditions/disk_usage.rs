@@ -23,8 +23,7 @@ pub(super) fn consumers(state: &State, node: &Node, disk: &DiskFault) -> Vec<Fin
             }
             DiskConsumerKind::Volume => {
                 let hint = format!(
-                    "delete files in the volume, or move it: skep volume move {name} NODE; that frees the space only \
-                     when you then remove the retained copy: skep volume rm {}/{name}",
+                    "delete files in it, or move it: skep volume move {name} NODE && skep volume rm {}/{name}",
                     node.name()
                 );
                 Some(of_volume(state, name, "volume", &usage).hint(hint))
@@ -35,6 +34,7 @@ pub(super) fn consumers(state: &State, node: &Node, disk: &DiskFault) -> Vec<Fin
             }
             DiskConsumerKind::RetainedCopy => Some(of_retained_copy(state, node, name, &usage)),
             DiskConsumerKind::PoolHeadroom => Some(of_pool_headroom(node, &amount)),
+            DiskConsumerKind::Other => Some(of_other_files(node, &amount)),
             DiskConsumerKind::WritableLayer => of_container(state, node, consumer, &usage, "writable layer"),
             DiskConsumerKind::Logs => of_container(state, node, consumer, &usage, "log"),
         }
@@ -42,14 +42,14 @@ pub(super) fn consumers(state: &State, node: &Node, disk: &DiskFault) -> Vec<Fin
     disk.consumers.iter().filter_map(describe).collect()
 }
 
-/// For example: `12 GB on n2 and is growing (+300 MB since the disk ran low)`.
+/// For example: `12 GB on n2 (growing: +300 MB since the disk ran low)`.
 fn amount_on_node(consumer: &DiskConsumer, node: &Node, counts_inodes: bool) -> String {
     let amount = |number: u64| if counts_inodes { format!("{number} inodes") } else { size(number) };
     let bound = if consumer.partial { "at least " } else { "" };
     let usage = format!("{bound}{} on {}", amount(consumer.used), node.name());
     match consumer.growth {
         0 => usage,
-        growth => format!("{usage} and is growing (+{} since the disk ran low)", amount(growth)),
+        growth => format!("{usage} (growing: +{} since the disk ran low)", amount(growth)),
     }
 }
 
@@ -77,11 +77,14 @@ fn of_retained_copy(state: &State, node: &Node, name: &str, usage: &str) -> Find
 
 fn of_pool_headroom(node: &Node, amount: &str) -> Finding {
     let message = format!("unused space in the btrfs image for standby copies takes {amount}");
-    let hint = format!(
-        "the image is removed when {} has no volume with a standby, no standby copy, and no retained or former copy \
-         of either: skep volume ls --all",
-        node.name()
-    );
+    let hint =
+        format!("it is freed when the last standby or retained copy leaves {}: skep volume ls --all", node.name());
+    Finding::new(&subjects::node(node), ConditionKind::DiskUsage, message).hint(hint)
+}
+
+fn of_other_files(node: &Node, amount: &str) -> Finding {
+    let message = format!("images and files outside of containers and volumes use {amount}");
+    let hint = format!("on {}: skep image ls; for deleted files that are still open: lsof +L1", node.name());
     Finding::new(&subjects::node(node), ConditionKind::DiskUsage, message).hint(hint)
 }
 

@@ -178,7 +178,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
                 report(world, "node1", [Fault::Disk(DiskFault { state, consumers, ..DiskFault::default() })]);
             },
             &["node1 disk-low", ">data disk-usage", ">db disk-usage"],
-            "the writable layer of task db.1 uses 94 MB on host-node1 and is growing (+41 MB since the disk ran low)",
+            "the writable layer of task db.1 uses 94 MB on host-node1 (growing: +41 MB since the disk ran low)",
         ),
         (
             "a volume can move away from a full disk",

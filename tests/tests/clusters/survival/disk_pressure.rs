@@ -123,7 +123,7 @@ fn a_node_under_disk_pressure_frees_what_it_can_names_the_consumers_and_keeps_th
     node.skep_with_script("exec bank_app", "fallocate -l $(($(stat -fc '(%a-%b*18/100)*%S' /))) /data/table")?;
     node.wait_for_consumer("bank_data", ["volume bank_data", "MB on n1"])?;
     node.skep_with_script("exec shop_app", "head -c 10000000 /dev/zero > /file")?;
-    node.wait_for_consumer("shop_app", ["the writable layer of task shop_app.1 uses", "is growing"])?;
+    node.wait_for_consumer("shop_app", ["the writable layer of task shop_app.1 uses", "(growing: +"])?;
     let seen = node.status_for_token(&token)?;
     ensure!(seen.contains("disk-low") && seen.contains("task shop_app.1") && !seen.contains("bank"), "{seen}");
 

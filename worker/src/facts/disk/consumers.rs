@@ -42,6 +42,19 @@ pub(super) struct Scan {
     pub(super) amounts: BTreeMap<ConsumerId, Amount>,
 }
 
+impl Scan {
+    /// Adds what the disk has `used` beyond the measured consumers, so that small ones are not blamed for it. After a
+    /// partial measurement, that is not known.
+    pub(super) fn with_rest(mut self, used: u64) -> Self {
+        if self.amounts.values().all(|amount| !amount.is_partial) {
+            let rest = self.amounts.values().fold(used, |rest, amount| rest.saturating_sub(amount.used));
+            let id = ConsumerId { kind: DiskConsumerKind::Other, name: String::new(), task_id: String::new() };
+            self.amounts.insert(id, Amount { used: rest, is_partial: false });
+        }
+        self
+    }
+}
+
 /// The consumers during one period of pressure.
 #[derive(Debug)]
 pub(super) struct Ranking {
@@ -150,6 +163,15 @@ mod tests {
         }
         let show = |named: &DiskConsumer| format!("{} {}+{}", named.name, named.used >> 20, named.growth >> 20);
         ranking.named.iter().map(show).collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn the_space_that_no_consumer_explains_is_one_too() {
+        let volume = ConsumerId { kind: DiskConsumerKind::Volume, name: "db".into(), task_id: String::new() };
+        for (is_partial, expected) in [(false, &[30, 670][..]), (true, &[30])] {
+            let scan = Scan { total: 1000, amounts: [(volume.clone(), Amount { used: 30, is_partial })].into() };
+            assert_eq!(scan.with_rest(700).amounts.values().map(|amount| amount.used).collect::<Vec<_>>(), expected);
+        }
     }
 
     #[test]

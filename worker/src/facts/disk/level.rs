@@ -43,11 +43,11 @@ pub(super) fn judge(volume: &str, usage: &DiskUsage, known: Option<&DiskFault>) 
         .map(|state| if usage.free_for_root < ROOT_BYTES { state } else { state.min(DiskState::Full) });
     let by_inodes = level(usage.inodes, inodes, known_level(true));
     let (state, inodes) = (by_bytes.max(by_inodes)?, by_inodes > by_bytes);
-    // Differences below `noise` are no change.
+    // Each report is an entry in the managers' log, so differences below a fifth or below `noise` are no change.
     let (Supply { free, total }, noise) = if inodes { (usage.inodes, 100) } else { (usage.bytes, 4 * MIB) };
     let is_similar = |known: &&DiskFault| {
         let (less, more) = (free.min(known.free), free.max(known.free));
-        (known.state(), known.inodes) == (state, inodes) && more / 2 < less.max(noise)
+        (known.state(), known.inodes) == (state, inodes) && more - less <= (more / 5).max(noise)
     };
     let new =
         || DiskFault { volume: volume.to_owned(), state: state.into(), inodes, free, total, ..DiskFault::default() };
@@ -104,7 +104,7 @@ mod tests {
         for (free_mib, expected) in [
             (2040, Some((Low, 2040))),
             (2100, Some((Low, 2040))),
-            (1100, Some((Low, 2040))),
+            (1700, Some((Low, 2040))),
             (1000, Some((Low, 1000))),
             (250, Some((Full, 250))),
             (300, Some((Full, 250))),

@@ -76,11 +76,15 @@ impl RunningScan {
         let job = spawn_blocking(move || {
             let started = Instant::now();
             let disk = DiskUsage::of(engine.runtime().state_dir()).unwrap_or_default();
-            let total = if unit == Unit::Inodes { disk.inodes.total } else { disk.bytes.total };
+            let (total, used) = match unit {
+                Unit::Inodes => (disk.inodes.total, disk.inodes.total.saturating_sub(disk.inodes.free)),
+                Unit::Bytes => (disk.bytes.total, disk.bytes.total.saturating_sub(disk.free_for_root)),
+            };
             let (ids, paths): (Vec<_>, Vec<_>) = directories(&engine, unit).into_iter().unzip();
             let amounts = measure_all(&paths, unit, started + TIME_LIMIT, &stop);
             let headroom = (unit == Unit::Bytes).then(|| pool_headroom(&engine));
-            (Scan { total, amounts: ids.into_iter().zip(amounts).chain(headroom).collect() }, started.elapsed())
+            let scan = Scan { total, amounts: ids.into_iter().zip(amounts).chain(headroom).collect() };
+            (scan.with_rest(used), started.elapsed())
         });
         Self { unit, job, _stop: guard }
     }
