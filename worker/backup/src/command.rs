@@ -32,7 +32,7 @@ pub(crate) enum CommandError {
     Engine(#[from] skep_engine::Error),
     #[error("it did not end within {} hours", TIMEOUT.as_secs() / 3600)]
     Timeout,
-    #[error("exit code {code}: {output}")]
+    #[error("exit code {code}{}{output}", if output.is_empty() { "" } else { ": " })]
     Exit { code: i32, output: String },
     #[error("it was interrupted")]
     Interrupted,

@@ -78,16 +78,16 @@ impl DiskUsage {
     pub fn check_room(&self, bytes: u64) -> io::Result<()> {
         if Threshold::RESERVE_INODES.is_crossed(self.inodes) {
             let why =
-                format!("the last {} inodes of the disk are kept for the node and its containers", self.inodes.free);
+                format!("not enough inodes: only {} are free, and they are reserved for the node", self.inodes.free);
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));
         }
         let reserve = Threshold::RESERVE_BYTES.of(self.bytes);
         if bytes.saturating_add(reserve) <= self.bytes.free {
             return Ok(());
         }
-        let (free, reserve) = (self.bytes.free >> 20, reserve >> 20);
+        let (needed, free, reserve) = (bytes.div_ceil(1 << 20).max(1), self.bytes.free >> 20, reserve >> 20);
         let why = format!(
-            "{free} MiB are free, and {reserve} MiB of the disk are kept for the state of the node and its swarm"
+            "not enough disk space: {needed} MiB are needed and {free} MiB are free, of which {reserve} MiB are reserved for the node"
         );
         Err(io::Error::new(io::ErrorKind::StorageFull, why))
     }

@@ -153,7 +153,7 @@ fn a_backup_that_does_not_fit_stops_at_the_reserve_and_frees_its_space() -> Resu
     for arguments in [&[][..], &["--dump", "cat /data/table"]] {
         let result = node.0.skep("n1", &line.split(' ').chain(arguments.iter().copied()).collect::<Vec<_>>());
         let error = format!("{:#}", result.err().context("the backup has succeeded")?);
-        ensure!(error.contains("of the disk are kept for"), "{error}");
+        ensure!(error.contains("are reserved for the node"), "{error}");
         ensure!(node.in_data_dir("find . -type f '(' -path './repository/data/*' -o -name skep.dump ')'")?.is_empty());
     }
     node.0.down()

@@ -253,8 +253,12 @@ impl Backups {
                 let Some(container) = container.as_ref().filter(|_| !line.is_empty()) else { return Ok(None) };
                 let scratch = inner.scratch()?;
                 let store = |reader: &mut dyn Read| store(reader, content.path(), scratch.path());
-                command::capture(&inner.engine, container, line, &stop, store)
-                    .map_err(|error| io::Error::other(format!("the command for its {what} failed: {error}")))?;
+                command::capture(&inner.engine, container, line, &stop, store).map_err(|error| match error {
+                    command::CommandError::Output(error) => {
+                        io::Error::other(format!("its {what} can't be stored: {error}"))
+                    }
+                    error => io::Error::other(format!("the command for its {what} failed: {error}")),
+                })?;
                 io::Result::Ok(Some(scratch))
             };
             let make = |repository: &mut Repository| -> io::Result<(Snapshot, Summary)> {

@@ -277,7 +277,9 @@ impl Context {
     }
 
     fn finish(&self, state: &StageState) -> Result<Built, Error> {
-        let wrong = |error: &dyn std::error::Error| Error::Invalid(format!("the image can't be stored: {error}"));
+        let wrong = |error: &dyn std::error::Error| {
+            Error::Invalid(format!("the image can't be stored: {}", skep_common::error_chain(error)))
+        };
         let configuration = |steps: &[CachedStep]| {
             let mut image = state.image.clone();
             image.add_labels(&self.options.labels);

@@ -7,7 +7,7 @@ pub(super) fn invalid(why: impl Into<String>) -> io::Error {
 }
 
 pub(super) fn too_large(why: &str) -> io::Error {
-    invalid(format!("{why}; clone the repository, and work in its directory"))
+    invalid(format!("{why}; commit fewer or smaller files, or build from a local clone"))
 }
 
 pub(super) fn cancelled() -> io::Error {
