@@ -1,13 +1,17 @@
-//! Chooses the addresses on which a node listens and which it advertises. Pure except [`interfaces`] and its callers.
+//! Chooses the addresses on which a node listens and which it advertises. Pure except for [`interfaces`], its callers, and
+//! [`source_towards`].
 
 mod origins;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_common::reach::{MAX_NODE_ADDRESSES, is_node_only};
 use skep_net_plan::{Config as LinkNames, Ipv4Net};
+use tokio::net::lookup_host;
+use tokio::time::timeout;
 
 pub(crate) use origins::{AddressSettings, Origins};
 
@@ -15,6 +19,9 @@ pub(crate) use origins::{AddressSettings, Origins};
 pub(crate) const VXLAN_PORT: u16 = 4789;
 /// The default port of managers.
 pub(crate) const PORT: u16 = 2377;
+
+/// How long the name of a manager may take to resolve: enough for a second DNS server.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The most interfaces in an error message.
 const MAX_LISTED: usize = 10;
@@ -83,12 +90,13 @@ pub(crate) enum Error {
     Unreachable { flag: &'static str, text: String },
 }
 
-/// Chooses the addresses of a node that creates or joins a swarm. Without an explicit address, the machine must have
-/// exactly one.
+/// Chooses the addresses of a node that creates or joins a swarm. Without an explicit address, it is `to_manager`, the
+/// source address of the route to the manager that it joins. Without that, the machine must have exactly one.
 pub(crate) fn choose(
     listen: &str,
     advertise: &str,
     data_path: &str,
+    to_manager: Option<IpAddr>,
     interfaces: &[Interface],
 ) -> Result<Addresses, Error> {
     let listen = resolve("--listen-addr", listen, PORT, interfaces)?;
@@ -97,7 +105,7 @@ pub(crate) fn choose(
     } else if !listen.ip().is_unspecified() {
         listen
     } else {
-        SocketAddr::new(only_address(interfaces)?, listen.port())
+        SocketAddr::new(to_manager.map_or_else(|| only_address(interfaces), Ok)?, listen.port())
     };
     if advertise.ip().is_unspecified() {
         return Err(Error::Unreachable { flag: "--advertise-addr", text: advertise.ip().to_string() });
@@ -174,7 +182,7 @@ pub(crate) fn change(
     let new_advertise = or(advertise, SocketAddr::new(old.advertise.ip(), port).to_string());
     let new_data_path =
         if advertise.is_empty() { or(data_path, old.data_path.to_string()) } else { data_path.to_owned() };
-    choose(&listen.to_string(), &new_advertise, &new_data_path, interfaces)
+    choose(&listen.to_string(), &new_advertise, &new_data_path, None, interfaces)
 }
 
 /// Whether a text has the syntax of an address or an interface name. Does not check that the interface exists: it may
@@ -249,6 +257,26 @@ pub(crate) fn with_port(address: &str) -> String {
     }
 }
 
+/// The source address of this machine's route to the first of these managers (`host:port`) that it has a route to.
+/// `None` also for a loopback address, as through an SSH tunnel: other nodes can't reach this one there.
+pub(crate) async fn source_towards(managers: &[String]) -> Option<IpAddr> {
+    for manager in managers {
+        let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host(manager)).await else { continue };
+        if let Some(source) = found.into_iter().find_map(source_of_route) {
+            return Some(source).filter(|source| !source.is_loopback());
+        }
+    }
+    None
+}
+
+/// Connecting a UDP socket selects the route, and sends nothing.
+fn source_of_route(to: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(to).ok()?;
+    Some(socket.local_addr().ok()?.ip().to_canonical())
+}
+
 /// All addresses of this machine, without the floating IP.
 pub(crate) fn interfaces() -> std::io::Result<Vec<Interface>> {
     let own = if_addrs::get_if_addrs()?.into_iter().filter(|i| i.name != skep_worker::netdrv::floating::LABEL);
@@ -292,22 +320,32 @@ mod tests {
     #[test]
     fn an_explicit_address_is_used_and_a_single_address_is_found() -> Result<(), Error> {
         let one = interfaces(&[("lo", "127.0.0.1"), ("eth0", "192.168.77.1"), ("skep-gw", "172.19.0.1")]);
-        let chosen = choose("0.0.0.0:2377", "", "", &one)?;
+        let chosen = choose("0.0.0.0:2377", "", "", None, &one)?;
         assert_eq!(chosen.advertise.to_string(), "192.168.77.1:2377");
         assert_eq!(chosen.data_path.to_string(), "192.168.77.1");
-        let chosen = choose("0.0.0.0:2400", "eth0", "", &one)?;
+        let chosen = choose("0.0.0.0:2400", "eth0", "", None, &one)?;
         assert_eq!(chosen.advertise.to_string(), "192.168.77.1:2400");
         let v6 = interfaces(&[("lo", "::1"), ("eth0", "fe80::1"), ("eth0", "fd00::1")]);
-        let chosen = choose("0.0.0.0:2377", "", "", &v6)?;
+        let chosen = choose("0.0.0.0:2377", "", "", None, &v6)?;
         assert_eq!(
             (chosen.listen.to_string().as_str(), chosen.data_path.to_string().as_str()),
             ("[::]:2377", "fd00::1")
         );
-        let chosen = choose("0.0.0.0:2377", "1.2.3.4:99", "5.6.7.8", &one)?;
+        let chosen = choose("0.0.0.0:2377", "1.2.3.4:99", "5.6.7.8", None, &one)?;
         assert_eq!(
             (chosen.advertise.to_string().as_str(), chosen.data_path.to_string().as_str()),
             ("1.2.3.4:99", "5.6.7.8")
         );
+        Ok(())
+    }
+
+    #[test]
+    fn a_joining_node_uses_the_address_that_reaches_the_manager_unless_one_is_given() -> Result<(), Error> {
+        let two = interfaces(&[("eth0", "203.0.113.2"), ("eth1", "10.0.0.2")]);
+        let to_manager = Some(IpAddr::from([10, 0, 0, 2]));
+        for (advertise, expected) in [("", "10.0.0.2"), ("eth0", "203.0.113.2")] {
+            assert_eq!(choose("0.0.0.0:2377", advertise, "", to_manager, &two)?.data_path.to_string(), expected);
+        }
         Ok(())
     }
 
@@ -321,7 +359,7 @@ mod tests {
             ("203.0.113.5:99", "eth0", Some(("203.0.113.5", "TCP port 99 of"))),
             ("eth0", "203.0.113.6", Some(("203.0.113.6", "TCP port 7946 and the UDP port"))),
         ] {
-            let warning = foreign(&choose("0.0.0.0:2377", advertise, data_path, &own)?, &own);
+            let warning = foreign(&choose("0.0.0.0:2377", advertise, data_path, None, &own)?, &own);
             assert_eq!(warning.is_some(), expected.is_some(), "{advertise}");
             let (text, (address, ports)) = (warning.unwrap_or_default(), expected.unwrap_or_default());
             assert!(text.contains(address) && text.contains(ports), "{text}");
@@ -373,7 +411,8 @@ mod tests {
     #[test]
     fn errors_name_the_interfaces_and_addresses_to_choose_from() {
         let two = interfaces(&[("eth0", "10.1.1.1"), ("eth1", "10.2.2.2"), ("eth1", "10.2.2.3")]);
-        let error = |advertise: &str, interfaces: &[Interface]| choose("0.0.0.0:2377", advertise, "", interfaces).err();
+        let error =
+            |advertise: &str, interfaces: &[Interface]| choose("0.0.0.0:2377", advertise, "", None, interfaces).err();
         assert!(matches!(error("", &two), Some(Error::Ambiguous(_))));
         assert!(matches!(error("eth1", &two), Some(Error::AmbiguousInterface { .. })));
         let none = error("eth9", &two).map(|e| e.to_string()).unwrap_or_default();

@@ -165,12 +165,12 @@ mod tests {
             ("203.0.113.1", &["eth0=10.0.0.1", "eth0=10.0.0.2"], "203.0.113.1"),
         ];
         for (advertise, states, expected) in table {
-            let mut addresses = choose("0.0.0.0:2377", advertise, "", &machine(states[0]))?;
+            let mut addresses = choose("0.0.0.0:2377", advertise, "", None, &machine(states[0]))?;
             let mut origins = Origins::default();
             for state in states {
                 addresses = origins.follow(&addresses, &machine(state));
             }
-            assert_eq!(addresses, choose("0.0.0.0:2377", expected, "", &[])?, "{states:?}");
+            assert_eq!(addresses, choose("0.0.0.0:2377", expected, "", None, &[])?, "{states:?}");
         }
         Ok(())
     }
@@ -178,11 +178,11 @@ mod tests {
     #[test]
     fn each_address_follows_its_own_interface_and_a_lost_one_is_reported() -> Result<(), Error> {
         let before = machine("eth0=10.0.0.1 eth1=10.1.0.1");
-        let (mut origins, first) = (Origins::default(), choose("eth0:99", "", "eth1", &before)?);
+        let (mut origins, first) = (Origins::default(), choose("eth0:99", "", "eth1", None, &before)?);
         assert_eq!(origins.follow(&first, &before), first);
         let after = machine("eth0=10.0.0.2");
         let moved = origins.follow(&first, &after);
-        assert_eq!(moved, choose("10.0.0.2:99", "", "10.1.0.1", &[])?);
+        assert_eq!(moved, choose("10.0.0.2:99", "", "10.1.0.1", None, &[])?);
         assert!(origins.warning(&moved, &after).is_some_and(|text| text.contains("lost its address 10.1.0.1")));
         Ok(())
     }
@@ -203,12 +203,13 @@ mod tests {
             (("eth0", ""), ("", ""), ("", "eth1"), ("eth0", "eth1")),
         ];
         for (chosen, first, later, expected) in table {
-            let (mut origins, mut addresses) = (Origins::default(), choose("0.0.0.0:2377", chosen.0, chosen.1, &own)?);
+            let (mut origins, mut addresses) =
+                (Origins::default(), choose("0.0.0.0:2377", chosen.0, chosen.1, None, &own)?);
             for now in [first, later] {
                 addresses = origins.apply_settings(&addresses, &settings(now), &own)?;
                 addresses = origins.follow(&addresses, &own);
             }
-            assert_eq!(addresses, choose("0.0.0.0:2377", expected.0, expected.1, &own)?, "{first:?} {later:?}");
+            assert_eq!(addresses, choose("0.0.0.0:2377", expected.0, expected.1, None, &own)?, "{first:?} {later:?}");
         }
         Ok(())
     }

@@ -69,7 +69,7 @@ impl Node {
         let bytes = request.backup;
         let backup = tokio::task::spawn_blocking(move || Backup::decode(&bytes, crate::VERSION)).await;
         let backup = backup.map_err(internal)?.map_err(ApiError::bad_request)?;
-        let addresses = self.addresses(&request.addresses)?;
+        let addresses = self.addresses(&request.addresses, None)?;
         let listener = member::listen(addresses.listen).await.map_err(internal)?;
         let own = NewManager {
             node_id: skep_proto::id::new().into(),

@@ -32,7 +32,7 @@ impl Node {
             return forced.await;
         }
         self.require_no_swarm()?;
-        let addresses = self.addresses(&request.addresses)?;
+        let addresses = self.addresses(&request.addresses, None)?;
         let listener = member::listen(addresses.listen).await.map_err(internal)?;
         let auto_lock = request.spec.auto_lock;
         let cluster = NewCluster {
@@ -66,7 +66,7 @@ impl Node {
     pub(crate) async fn import(self: Arc<Self>, request: Import) -> Result<Vec<Refused>, ApiError> {
         let _guard = self.changes.exclusive.lock().await;
         self.require_no_swarm()?;
-        let addresses = self.addresses(&request.init.addresses)?;
+        let addresses = self.addresses(&request.init.addresses, None)?;
         let listener = member::listen(addresses.listen).await.map_err(internal)?;
         let description = self.host_info.description(&self.config, addresses.data_path);
         let skip_refused = request.skip_refused;

@@ -56,11 +56,11 @@ impl Node {
     pub(crate) async fn join(self: Arc<Self>, request: Join) -> Result<(), ApiError> {
         let _guard = self.changes.exclusive.lock().await;
         self.require_no_swarm()?;
-        let addresses = self.addresses(&request.addresses)?;
         if request.remotes.is_empty() {
             return Err(ApiError::bad_request("give the address of a manager to join"));
         }
         let remotes: Vec<String> = request.remotes.iter().map(|remote| addresses::with_port(remote)).collect();
+        let addresses = self.addresses(&request.addresses, addresses::source_towards(&remotes).await)?;
         let plan =
             JoinParameters { token: request.token, availability: request.availability.into(), addresses, remotes };
         self.store_join(&plan).map_err(|error| internal(anyhow::Error::from(error)))?;

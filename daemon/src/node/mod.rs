@@ -402,13 +402,19 @@ impl Node {
         Ok(())
     }
 
-    fn addresses(&self, given: &skep_api::backends::Addresses) -> Result<Addresses, ApiError> {
+    /// `to_manager`: see [`addresses::choose`].
+    fn addresses(
+        &self,
+        given: &skep_api::backends::Addresses,
+        to_manager: Option<std::net::IpAddr>,
+    ) -> Result<Addresses, ApiError> {
         let or = |given: &str, default: &str| if given.is_empty() { default.to_owned() } else { given.to_owned() };
         let interfaces = addresses::interfaces().map_err(internal)?;
         addresses::choose(
             &or(&given.listen, &self.config.swarm.listen),
             &or(&given.advertise, &self.config.swarm.advertise),
             &or(&given.data_path, &self.config.swarm.data_path),
+            to_manager,
             &interfaces,
         )
         .map_err(ApiError::bad_request)
