@@ -80,9 +80,8 @@ impl Cluster {
 
     /// A swarm of managers without images, each with a data disk of `size` bytes.
     pub fn on_file_system(what: &str, managers: usize, file_system: FileSystem, size: u64) -> Result<Self> {
-        let (name, disk) = (lab_name(what), Some(size));
-        let plan = Plan { name, nodes: managers, managers, stage: Stage::Swarm, disk, virtual_machines: false };
-        Self::build_with(plan, &[], file_system, ClusterPermit::wait())
+        let plan = Plan { disk: Some(size), file_system, ..Plan::new(lab_name(what), managers, managers) };
+        Self::build(plan, ClusterPermit::wait())
     }
 
     /// Another cluster at the same time.
@@ -92,33 +91,28 @@ impl Cluster {
 
     /// A lab that is only built up to a stage, without images.
     pub fn staged(what: &str, nodes: usize, managers: usize, stage: Stage) -> Result<Self> {
-        Self::build(
-            Plan { name: lab_name(what), nodes, managers, stage, disk: None, virtual_machines: false },
-            ClusterPermit::wait(),
-        )
+        Self::build(Plan { stage, ..Plan::new(lab_name(what), nodes, managers) }, ClusterPermit::wait())
     }
 
     /// Like [`Cluster::up`], with virtual machines as nodes.
     pub fn of_virtual_machines(what: &str, nodes: usize, managers: usize) -> Result<Self> {
-        let plan =
-            Plan { name: lab_name(what), nodes, managers, stage: Stage::Swarm, disk: None, virtual_machines: true };
+        let plan = Plan { virtual_machines: true, ..Plan::new(lab_name(what), nodes, managers) };
         Self::build(plan, ClusterPermit::wait())
     }
 
     /// A swarm without images, with some nodes behind 1:1 NAT.
     pub fn behind_nat(what: &str, nodes: usize, managers: usize, behind_nat: &[&str]) -> Result<Self> {
-        let plan =
-            Plan { name: lab_name(what), nodes, managers, stage: Stage::Swarm, disk: None, virtual_machines: false };
-        Self::build_with(plan, behind_nat, FileSystem::Ext4, ClusterPermit::wait())
+        let behind_nat = behind_nat.iter().map(ToString::to_string).collect();
+        Self::planned(Plan { behind_nat, ..Plan::new(lab_name(what), nodes, managers) })
+    }
+
+    /// Any lab, without images. [`lab_name`] gives the plan its name.
+    pub fn planned(plan: Plan) -> Result<Self> {
+        Self::build(plan, ClusterPermit::wait())
     }
 
     fn build(plan: Plan, permit: Rc<ClusterPermit>) -> Result<Self> {
-        Self::build_with(plan, &[], FileSystem::Ext4, permit)
-    }
-
-    fn build_with(plan: Plan, behind_nat: &[&str], file_system: FileSystem, permit: Rc<ClusterPermit>) -> Result<Self> {
-        let behind_nat = behind_nat.iter().map(ToString::to_string).collect();
-        match Lab::up_with(&plan, &behind_nat, file_system, &artifact("skep")?, &mut |_| {}) {
+        match Lab::up(&plan, &artifact("skep")?, &mut |_| {}) {
             Ok(lab) => Ok(Self { lab, name: plan.name, permit }),
             Err(error) => {
                 if let Ok(lab) = Lab::open(&plan.name) {
@@ -131,7 +125,7 @@ impl Cluster {
     }
 
     fn swarm(what: &str, nodes: usize, managers: usize, disk: Option<u64>, permit: Rc<ClusterPermit>) -> Result<Self> {
-        let plan = Plan { name: lab_name(what), nodes, managers, stage: Stage::Swarm, disk, virtual_machines: false };
+        let plan = Plan { disk, ..Plan::new(lab_name(what), nodes, managers) };
         let cluster = Self::build(plan, permit)?;
         let image = artifact("whoami.tar")?;
         for node in cluster.lab.nodes() {

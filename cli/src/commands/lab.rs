@@ -8,7 +8,8 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use itertools::Itertools as _;
 use skep_lab::{
-    Impairment, Lab, MachineState, NodeStatus, Plan, Stage, SwarmRole, demo, guest, layout, leftovers, machine,
+    Impairment, Lab, MachineState, NodeStatus, Plan, Stage, SwarmRole, Topology, demo, guest, layout, leftovers,
+    machine,
 };
 
 use crate::flags::parse;
@@ -26,7 +27,7 @@ pub(crate) enum Args {
         /// Number of nodes [default: 3, or what the lab has]
         #[arg(long)]
         nodes: Option<usize>,
-        /// How many of them are managers [default: 3 or all if there are fewer, 1 with --vm, or what the lab has]
+        /// How many of them are managers [default: up to 3; 1 with --vm or --topology sites; or what the lab has]
         #[arg(long)]
         managers: Option<usize>,
         /// Start the daemons only; make no swarm
@@ -38,11 +39,15 @@ pub(crate) enum Args {
         /// Make the nodes virtual machines, each with its own kernel, memory and disk
         #[arg(long)]
         vm: bool,
+        /// How the machines are connected: lan, cloud (a public and a private network) or sites (two providers, and homes
+        /// behind NAT) [default: lan, or what the lab has]
+        #[arg(long)]
+        topology: Option<Topology>,
         /// Put these nodes behind 1:1 NAT, as on a cloud: n1,n3 or all
         #[arg(long, value_name = "NODES", value_delimiter = ',')]
         nat: Vec<String>,
     },
-    /// Show the nodes of a lab
+    /// Show the nodes of a lab and their network
     Status {
         #[command(flatten)]
         lab: Name,
@@ -199,16 +204,27 @@ impl Name {
 /// Runs the command.
 pub(crate) fn run(args: Args) -> Result<ExitCode> {
     match args {
-        Args::Up { lab, nodes, managers, no_swarm, disk, vm, nat } => {
-            let there = Lab::open(&lab.name).ok().map(|lab| lab.size());
+        Args::Up { lab, nodes, managers, no_swarm, disk, vm, topology, nat } => {
+            let existing = Lab::open(&lab.name).ok();
+            let topology = topology.or(existing.as_ref().map(Lab::topology)).unwrap_or_default();
+            let there = existing.as_ref().map(Lab::size);
             let nodes = nodes.or(there.map(|(nodes, _)| nodes)).unwrap_or(3);
             let of_there = there.filter(|(there, _)| *there == nodes).map(|(_, managers)| managers);
-            // Emulated virtual machines are too slow for the short timeouts between managers.
-            let managers = managers.or(of_there).unwrap_or(if vm { 1 } else { nodes.min(3) });
+            // Emulated virtual machines are too slow for the short timeouts between managers, and managers can't reach a
+            // node in a home.
+            let has_one_manager = vm || topology == Topology::Sites;
+            let managers = managers.or(of_there).unwrap_or(if has_one_manager { 1 } else { nodes.min(3) });
             let stage = if no_swarm { Stage::Daemons } else { Stage::Swarm };
             let disk = disk.map(|size| parse::bytes(&size)).transpose()?.map(i64::cast_unsigned);
-            let nat = if nat == ["all"] { layout::nodes(nodes).collect() } else { nat.into_iter().collect() };
-            up(&Plan { name: lab.name, nodes, managers, stage, disk, virtual_machines: vm }, &nat)?;
+            let behind_nat = if nat == ["all"] { layout::nodes(nodes).collect() } else { nat.into_iter().collect() };
+            up(&Plan {
+                stage,
+                disk,
+                virtual_machines: vm,
+                topology,
+                behind_nat,
+                ..Plan::new(lab.name, nodes, managers)
+            })?;
         }
         Args::Status { lab, format } => status(&lab.name, &format)?,
         Args::Exec { lab, node, command } => return exec(&lab.name, &node, &command),
@@ -281,8 +297,8 @@ fn block_overlay(name: &str, groups: &[String]) -> Result<()> {
 }
 
 /// Creates or completes a lab, and prints how to use it.
-fn up(plan: &Plan, behind_nat: &BTreeSet<String>) -> Result<()> {
-    let lab = Lab::up_behind_nat(plan, behind_nat, &std::env::current_exe()?, &mut |line| output::note(line))?;
+fn up(plan: &Plan) -> Result<()> {
+    let lab = Lab::up(plan, &std::env::current_exe()?, &mut |line| output::note(line))?;
     show(&lab)?;
     let in_swarm = matches!(plan.stage, Stage::Swarm);
     // Nodes that have left the swarm on purpose are not joined again.
@@ -305,6 +321,7 @@ fn status(name: &str, format: &str) -> Result<()> {
         "json" => output::line(serde_json::to_string_pretty(&serde_json::to_value(lab.status()?)?)?),
         "table" => {
             show(&lab)?;
+            output::note(format!("\n{}", lab.diagram()));
             let lacks = lab.lacks().iter().join(", ");
             if !lacks.is_empty() {
                 output::note(format!("\nincomplete: {lacks}; to repair it: skep lab up --name {name}"));

@@ -66,7 +66,11 @@ impl Lab {
     pub(crate) fn start_daemon(&self, node: &str) -> Result<()> {
         if self.record.virtual_machines {
             // The daemon starts when the virtual machine has booted. Connections to the socket wait for that.
-            self.guest(node, &["daemon", "start"])?.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
+            self.guest(node, &["daemon", "start"])?
+                .args(self.advertise_flag(node)?)
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .spawn()?;
             let socket = self.socket(node);
             fs::create_dir_all(self.layout.node_run_dir(node))?;
             let mut helper = self.guest(node, &["socket", &socket.to_string_lossy()])?;
@@ -96,13 +100,20 @@ impl Lab {
             .args(["--run-dir".as_ref(), layout.node_run_dir(node).as_os_str()])
             .args(["--host", &format!("unix://{}", layout.socket(node).display())])
             .args(hosts.filter(|host| host.starts_with("tcp://")).flat_map(|host| ["--host", host]))
-            .args(["--advertise-addr", &self.address(node)?])
+            .args(self.advertise_flag(node)?)
             .args(["--cgroup-parent", &layout.node_cgroup(node)])
             .env_remove("NOTIFY_SOCKET")
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
         self.spawn_recorded(node, child)
+    }
+
+    /// The flag for a daemon that can't detect its address. Empty for all others.
+    pub(crate) fn advertise_flag(&self, node: &str) -> Result<Vec<String>> {
+        let host = self.host(node)?;
+        let flag = vec!["--advertise-addr".to_owned(), host.address.to_string()];
+        Ok(if host.has_translated_address() { flag } else { Vec::new() })
     }
 
     /// Starts a node's daemon or its proxy, and records the process id.

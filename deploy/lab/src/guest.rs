@@ -20,9 +20,9 @@ use rustix::mount::{MountFlags, mount, mount_move};
 use rustix::process::{WaitOptions, chroot};
 use serde::{Deserialize, Serialize};
 use skep_common::frames::{self, HEADER, Output};
-use skep_net_kernel::link::IpNet;
 
-use crate::switch;
+use crate::topology::Interface;
+use crate::{dns_stub, switch};
 
 /// First argument of all helper commands in this module.
 pub const GUEST: &str = "lab-guest";
@@ -36,8 +36,6 @@ pub(crate) const BINARY: &str = "/usr/bin/skep";
 const SOCKET: &str = "/run/skep/skep.sock";
 /// The daemon's log: the second serial port.
 const LOG: &str = "/dev/ttyS1";
-/// The arguments of the daemon, one a line.
-pub(crate) const DAEMON: &str = "/etc/skep-daemon";
 /// Size of the copy buffer in bytes.
 const CHUNK_SIZE: usize = 64 << 10;
 /// How long a machine may take until its agent answers: an emulated one boots in a minute when others do at the same
@@ -55,8 +53,8 @@ enum AgentRequest {
     Run(Vec<String>),
     /// Forwards the connection to the daemon's socket.
     Connect,
-    /// Kills the daemon, and starts another one if that is wanted.
-    Daemon { run: bool },
+    /// Kills the daemon. With `flags`, starts another one.
+    Daemon { flags: Option<Vec<String>> },
 }
 
 /// Entry point of the helper processes for virtual machines. Returns the exit code.
@@ -66,11 +64,12 @@ enum AgentRequest {
 pub fn guest_main(args: &[String]) -> Result<u8> {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words[..] {
-        ["boot", hostname, address, now] => boot(hostname, address, now.parse()?).map(|()| 0),
+        ["boot", hostname, now, ref interfaces @ ..] => boot(hostname, now.parse()?, interfaces).map(|()| 0),
         ["agent"] => agent().map(|()| 0),
         ["run", ..] => run(&args[1..]),
         ["socket", path] => serve_socket(Path::new(path)).map(|()| 0),
-        ["daemon", word] => daemon(word == "start").map(|()| 0),
+        ["daemon", "start", ..] => daemon(Some(args[2..].to_vec())).map(|()| 0),
+        ["daemon", "stop"] => daemon(None).map(|()| 0),
         _ => bail!("usage: skep {GUEST} boot|agent|run|socket|daemon"),
     }
 }
@@ -78,7 +77,7 @@ pub fn guest_main(args: &[String]) -> Result<u8> {
 // ---- inside ---------------------------------------------------------------------------------------------------------
 
 /// The main function of process 1. The machine stops when it returns.
-fn boot(hostname: &str, address: &str, now: i64) -> Result<()> {
+fn boot(hostname: &str, now: i64, interfaces: &[&str]) -> Result<()> {
     // Containers need pivot_root(2), which fails on the initramfs but works on a bind mount of it.
     rustix::mount::mount_bind("/", "/mnt").context("/mnt")?;
     std::env::set_current_dir("/mnt")?;
@@ -110,10 +109,9 @@ fn boot(hostname: &str, address: &str, now: i64) -> Result<()> {
     time.tv_sec += now;
     let _ = rustix::time::clock_settime(rustix::time::ClockId::Realtime, time);
     rustix::system::sethostname(hostname.as_bytes())?;
-    fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
-    links(address)?;
-    let own = address.split('/').next().unwrap_or_default();
-    fs::write(DAEMON, format!("--advertise-addr\n{own}\n"))?;
+    configure_network(interfaces)?;
+    fs::write("/etc/resolv.conf", dns_stub::RESOLV_CONF)?;
+    dns_stub::start().context("start the DNS stub")?;
     if Path::new("/dev/vda").exists() {
         fs::create_dir_all("/var/lib/skep")?;
         mount("/dev/vda", "/var/lib/skep", "ext4", MountFlags::empty(), None).context("mount the disk")?;
@@ -127,16 +125,31 @@ fn boot(hostname: &str, address: &str, now: i64) -> Result<()> {
     }
 }
 
-/// `eth0` is on the lab's network, `eth1` leads to the lab itself.
-fn links(address: &str) -> Result<()> {
-    let lab: IpNet = address.parse().with_context(|| address.to_owned())?;
-    let own: IpNet = format!("{ADDRESS}/24").parse()?;
+/// An interface as a word of the kernel's command line: `ADDRESS/PREFIX,MTU` or `ADDRESS/PREFIX,MTU,GATEWAY`.
+pub(crate) fn interface_argument(interface: &Interface) -> String {
+    let gateway = interface.gateway.map(|gateway| format!(",{gateway}")).unwrap_or_default();
+    format!("{},{}{gateway}", interface.address, interface.mtu)
+}
+
+/// Reads the result of [`interface_argument`].
+fn parse_interface(argument: &str) -> Result<Interface> {
+    let mut fields = argument.split(',');
+    Ok(Interface {
+        segment: String::new(),
+        address: fields.next().unwrap_or_default().parse()?,
+        mtu: fields.next().unwrap_or_default().parse()?,
+        gateway: fields.next().map(str::parse).transpose()?,
+    })
+}
+
+/// Sets up the interfaces on the lab's segments, and one more after them, which leads to the lab itself.
+fn configure_network(arguments: &[&str]) -> Result<()> {
+    let to_lab = format!("{ADDRESS}/24,1500");
+    let interfaces = arguments.iter().copied().chain([to_lab.as_str()]).map(parse_interface);
+    let interfaces = interfaces.collect::<Result<Vec<_>>>()?;
     switch::run(None, async |handle| {
         switch::set_up(handle, "lo").await?;
-        for (link, address) in [("eth0", lab), ("eth1", own)] {
-            switch::set_up_with_address(handle, link, address.addr(), address.prefix_len()).await?;
-        }
-        Ok(())
+        switch::configure(handle, &interfaces).await
     })
 }
 
@@ -153,14 +166,13 @@ fn agent() -> Result<()> {
     Ok(())
 }
 
-fn start_daemon() -> Result<Child> {
+fn start_daemon(flags: &[String]) -> Result<Child> {
     let log = File::options().write(true).open(LOG)?;
     let mut settings = rustix::termios::tcgetattr(&log)?;
     settings.make_raw();
     rustix::termios::tcsetattr(&log, rustix::termios::OptionalActions::Now, &settings)?;
-    let arguments = fs::read_to_string(DAEMON)?;
     let mut daemon = Command::new(BINARY);
-    daemon.arg("daemon").args(arguments.lines()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    daemon.arg("daemon").args(flags).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     daemon.spawn().context("start the daemon")
 }
 
@@ -183,14 +195,14 @@ fn answer(stream: TcpStream, running: &Mutex<Option<Child>>) -> Result<()> {
             let _ = back.join();
             Ok(())
         }
-        AgentRequest::Daemon { run } => {
+        AgentRequest::Daemon { flags } => {
             let mut running = running.lock();
             if let Some(mut daemon) = running.take() {
                 let _ = daemon.kill();
                 daemon.wait()?;
             }
-            if run {
-                *running = Some(start_daemon()?);
+            if let Some(flags) = flags {
+                *running = Some(start_daemon(&flags)?);
             }
             Ok((&stream).write_all(b"done\n")?)
         }
@@ -282,10 +294,10 @@ fn run(args: &[String]) -> Result<u8> {
     }
 }
 
-/// Kills the daemon of the machine, and starts another one.
-fn daemon(run: bool) -> Result<()> {
+/// Kills the daemon of the machine. With `flags`, starts another one.
+fn daemon(flags: Option<Vec<String>>) -> Result<()> {
     let mut answer = String::new();
-    connect(&AgentRequest::Daemon { run })?.read_to_string(&mut answer)?;
+    connect(&AgentRequest::Daemon { flags })?.read_to_string(&mut answer)?;
     ensure!(answer == "done\n", "the request to the virtual machine failed: see its log");
     Ok(())
 }

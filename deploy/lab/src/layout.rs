@@ -1,7 +1,6 @@
-//! Names, addresses and paths of a lab, and how a partition is written. Pure.
+//! Names and paths of a lab, and how a partition is written. Pure.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 /// Nodes that one lab may have: their addresses share one /24 with the outside client.
@@ -12,9 +11,6 @@ pub const OUTSIDE: &str = "outside";
 
 /// The machine that holds the switch.
 pub const SWITCH: &str = "switch";
-
-/// Prefix length of the lab's network.
-pub const PREFIX: u8 = 24;
 
 /// The paths and names of a lab.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,17 +156,9 @@ pub fn check_size(nodes: usize, managers: usize) -> Result<(), Error> {
     }
 }
 
-/// A machine's address on the lab's network.
-pub fn address(machine: &str, count: usize) -> Result<Ipv4Addr, Error> {
-    let unknown = || Error::Machine(machine.to_owned(), count);
-    if machine == OUTSIDE {
-        return Ok(Ipv4Addr::new(192, 168, 77, 200));
-    }
-    let number: u8 = machine.strip_prefix('n').and_then(|n| n.parse().ok()).ok_or_else(unknown)?;
-    if number == 0 || usize::from(number) > count || format!("n{number}") != machine {
-        return Err(unknown());
-    }
-    Ok(Ipv4Addr::new(192, 168, 77, number))
+/// Whether a machine with this name is a node, and not `outside`, a router or the switch.
+pub fn is_node(machine: &str) -> bool {
+    machine.strip_prefix('n').is_some_and(|number| number.parse::<usize>().is_ok())
 }
 
 /// Reads the groups of a partition (`n1,n2` `n3`). Unlisted machines join the first group. If there is only one group,
@@ -210,7 +198,9 @@ fn sides<'a>(
     for group in groups {
         let mut side = BTreeSet::new();
         for machine in group.split(',').filter(|m| !m.is_empty()) {
-            address(machine, count)?;
+            if machine != OUTSIDE && nodes(count).all(|node| node != machine) {
+                return Err(Error::Machine(machine.to_owned(), count));
+            }
             if !rest.remove(machine) {
                 return Err(Error::Twice(machine.to_owned()));
             }
@@ -253,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn names_sizes_and_addresses_are_checked() {
+    fn names_and_sizes_are_checked() {
         assert!(Layout::new("demo-1").is_ok());
         for bad in ["", "../x", "UPPER", "-x", "a-name-that-is-much-too-long"] {
             assert!(Layout::new(bad).is_err(), "{bad}");
@@ -261,9 +251,8 @@ mod tests {
         assert!(check_size(3, 3).is_ok());
         assert!(check_size(3, 4).is_err());
         assert!(check_size(0, 0).is_err());
-        assert_eq!(address("n2", 3), Ok(Ipv4Addr::new(192, 168, 77, 2)));
         for bad in ["n0", "n4", "n01", "x", "switch"] {
-            assert!(address(bad, 3).is_err(), "{bad}");
+            assert!(sides(&[bad]).is_err(), "{bad}");
         }
     }
 }

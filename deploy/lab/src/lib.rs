@@ -8,12 +8,14 @@ mod containers;
 mod daemon;
 pub mod demo;
 pub mod disk;
+mod dns_stub;
 pub mod guest;
 pub mod layout;
 mod link;
 mod lock;
 pub mod machine;
 mod nat;
+mod partition;
 pub mod probe;
 mod progress;
 mod repair;
@@ -21,6 +23,7 @@ mod status;
 mod switch;
 mod teardown;
 mod throttle;
+mod topology;
 mod vm;
 
 pub use containers::ContainerProcess;
@@ -28,6 +31,7 @@ pub use link::Impairment;
 pub use repair::MissingPart;
 pub use status::{MachineState, NodeStatus, SwarmRole};
 pub use teardown::leftovers;
+pub use topology::Topology;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -35,13 +39,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use layout::{Layout, OUTSIDE, SWITCH};
 use lock::LabLock;
 use machine::Init;
 use progress::StepPrinter;
+use topology::{Host, Network};
 
 /// How long one command may take.
 const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
@@ -61,8 +66,44 @@ pub struct Plan {
     pub stage: Stage,
     /// Bytes of each node's data disk; `None`: the nodes share the host's.
     pub disk: Option<u64>,
+    /// The file system of these disks.
+    pub file_system: disk::FileSystem,
     /// Its nodes are virtual machines.
     pub virtual_machines: bool,
+    /// How its machines are connected.
+    pub topology: Topology,
+    /// The nodes of a LAN that are behind 1:1 NAT: a router has their address on that network.
+    pub behind_nat: BTreeSet<String>,
+}
+
+impl Plan {
+    /// A swarm on a LAN, whose nodes are namespaces that share the host's disk.
+    pub fn new(name: impl Into<String>, nodes: usize, managers: usize) -> Self {
+        Self {
+            name: name.into(),
+            nodes,
+            managers,
+            stage: Stage::Swarm,
+            disk: None,
+            file_system: disk::FileSystem::default(),
+            virtual_machines: false,
+            topology: Topology::default(),
+            behind_nat: BTreeSet::new(),
+        }
+    }
+
+    fn check(&self) -> Result<()> {
+        layout::check_size(self.nodes, self.managers)?;
+        for node in &self.behind_nat {
+            let is_node = layout::nodes(self.nodes).any(|known| known == *node);
+            ensure!(is_node, "{node:?} can't be behind NAT: the nodes of this lab are n1 to n{}", self.nodes);
+            ensure!(self.topology == Topology::Lan, "--nat needs the topology lan; leave out one of the two flags");
+        }
+        if let Some(size) = self.disk.filter(|size| *size < disk::MIN_SIZE) {
+            bail!("a data disk of {size} bytes is too small; give it at least {}m", disk::MIN_SIZE >> 20);
+        }
+        Ok(())
+    }
 }
 
 /// How far a lab is built.
@@ -100,6 +141,8 @@ struct Record {
     /// The nodes that are behind 1:1 NAT.
     #[serde(default)]
     behind_nat: BTreeSet<String>,
+    #[serde(default)]
+    topology: Topology,
 }
 
 /// A lab that exists.
@@ -107,49 +150,24 @@ struct Record {
 pub struct Lab {
     layout: Layout,
     record: Record,
+    network: Network,
 }
 
 impl Lab {
+    fn new(layout: Layout, record: Record) -> Self {
+        let network = Network::new(record.topology, record.nodes, &record.behind_nat);
+        Self { layout, record, network }
+    }
+
     /// Creates a lab, or adds the missing parts to an existing lab of the same size. After a failure, the created parts
     /// and their logs stay. `say` receives a line for each repair, and for each step if the machine is slow. `exe`: the
     /// `skep` binary that the nodes run.
     pub fn up(plan: &Plan, exe: &Path, say: &mut dyn FnMut(&str)) -> Result<Self> {
-        Self::up_behind_nat(plan, &BTreeSet::new(), exe, say)
-    }
-
-    /// Like [`Lab::up`], with some nodes behind 1:1 NAT: a router has their address on the lab's network.
-    pub fn up_behind_nat(
-        plan: &Plan,
-        behind_nat: &BTreeSet<String>,
-        exe: &Path,
-        say: &mut dyn FnMut(&str),
-    ) -> Result<Self> {
-        Self::up_with(plan, behind_nat, disk::FileSystem::default(), exe, say)
-    }
-
-    /// Like [`Lab::up_behind_nat`], with a file system for the data disks of a new lab.
-    pub fn up_with(
-        plan: &Plan,
-        behind_nat: &BTreeSet<String>,
-        file_system: disk::FileSystem,
-        exe: &Path,
-        say: &mut dyn FnMut(&str),
-    ) -> Result<Self> {
-        layout::check_size(plan.nodes, plan.managers)?;
-        nat::check(plan, behind_nat)?;
-        if let Some(size) = plan.disk.filter(|size| *size < disk::MIN_SIZE) {
-            bail!("a data disk of {size} bytes is too small; give it at least {}m", disk::MIN_SIZE >> 20);
-        }
+        plan.check()?;
         let layout = Layout::new(&plan.name)?;
         let exe = exe.canonicalize().with_context(|| format!("{} does not exist", exe.display()))?;
         let _lock = LabLock::wait(&layout, say)?;
         match Self::open(&plan.name) {
-            Ok(lab) if !behind_nat.is_empty() && *behind_nat != lab.record.behind_nat => {
-                let name = &plan.name;
-                bail!(
-                    "lab {name} is there with other nodes behind NAT; take it down first: skep lab down --name {name}"
-                )
-            }
             Ok(lab) => return lab.finish(plan, exe, say),
             Err(_) if teardown::remains(&layout).is_empty() => {}
             Err(error) => {
@@ -166,12 +184,13 @@ impl Lab {
             stage: plan.stage,
             swarm_made: false,
             disk: plan.disk,
-            file_system,
+            file_system: plan.file_system,
             virtual_machines: plan.virtual_machines,
             binaries: BTreeMap::new(),
-            behind_nat: behind_nat.clone(),
+            behind_nat: plan.behind_nat.clone(),
+            topology: plan.topology,
         };
-        let mut lab = Self { layout, record };
+        let mut lab = Self::new(layout, record);
         fs::create_dir_all(lab.layout.run_dir())?;
         lab.remember()?;
         if let Err(error) = lab.prepare(say) {
@@ -198,8 +217,7 @@ impl Lab {
         if !self.record.virtual_machines {
             return Ok(());
         }
-        let outside = layout::address(OUTSIDE, self.record.nodes)?;
-        vm::prepare(&self.layout, &self.record.exe, outside, say)
+        vm::prepare(&self.layout, &self.record.exe, self.host(OUTSIDE)?.address, say)
     }
 
     /// Completes an existing lab, up to the stage of this or an earlier request.
@@ -216,6 +234,13 @@ impl Lab {
         }
         if plan.virtual_machines && !self.record.virtual_machines {
             bail!("lab {name} is there without virtual machines; take it down first: skep lab down --name {name}");
+        }
+        if !plan.behind_nat.is_empty() && plan.behind_nat != self.record.behind_nat {
+            bail!("lab {name} is there with other nodes behind NAT; take it down first: skep lab down --name {name}");
+        }
+        if plan.topology != self.record.topology {
+            let topology = self.record.topology;
+            bail!("lab {name} is there with the topology {topology}; take it down first: skep lab down --name {name}");
         }
         self.record.stage = self.record.stage.max(plan.stage);
         self.record.exe = exe;
@@ -246,7 +271,7 @@ impl Lab {
             Err(error) => return Err(error).with_context(|| format!("lab {name}: {} can't be read", file.display())),
         };
         let record = serde_json::from_slice(&content).with_context(|| format!("{} is damaged", file.display()))?;
-        Ok(Self { layout, record })
+        Ok(Self::new(layout, record))
     }
 
     /// Takes the lab with this name down and leaves nothing: no process, namespace, link, mount, cgroup or file.
@@ -300,23 +325,39 @@ impl Lab {
         self.layout.log(node)
     }
 
-    /// A machine's address on the lab's network.
+    /// How its machines are connected.
+    pub fn topology(&self) -> Topology {
+        self.record.topology
+    }
+
+    /// Its network segments, routers and machines as a tree, in several lines.
+    pub fn diagram(&self) -> String {
+        self.network.to_string()
+    }
+
+    /// The address at which `outside` reaches a machine. For a node behind masquerading NAT: its private address.
     pub fn address(&self, machine: &str) -> Result<String> {
-        Ok(layout::address(machine, self.record.nodes)?.to_string())
+        Ok(self.host(machine)?.address.to_string())
+    }
+
+    /// The address at which the other nodes reach a node.
+    pub fn swarm_address(&self, node: &str) -> Result<String> {
+        Ok(self.host(node)?.swarm_address().to_string())
+    }
+
+    fn host(&self, machine: &str) -> Result<&Host> {
+        Ok(self.network.host(machine).ok_or_else(|| layout::Error::Machine(machine.to_owned(), self.record.nodes))?)
     }
 
     /// Fails if the lab has no machine with this name.
     pub fn known(&self, machine: &str) -> Result<()> {
-        layout::address(machine, self.record.nodes)?;
-        Ok(())
+        self.host(machine).map(drop)
     }
 
     /// Fails if the lab has no node with this name.
     pub fn known_node(&self, node: &str) -> Result<()> {
         self.known(node)?;
-        if node == OUTSIDE {
-            bail!("outside is no node; it runs no daemon");
-        }
+        ensure!(layout::is_node(node), "{node} is no node; it runs no daemon");
         Ok(())
     }
 
@@ -357,7 +398,7 @@ impl Lab {
     /// other labs.
     pub fn exec(&self, machine: &str, program: &str) -> Result<Command> {
         self.known(machine)?;
-        let on_host = machine == OUTSIDE || (DOCKER_CLIENTS.contains(&program) && vm::find(program).is_some());
+        let on_host = !layout::is_node(machine) || (DOCKER_CLIENTS.contains(&program) && vm::find(program).is_some());
         if self.record.virtual_machines && !on_host {
             return self.guest(machine, &["run", self.program_in_guest(program)]);
         }
@@ -367,7 +408,7 @@ impl Lab {
         if let Ok(path) = std::env::join_paths(own.into_iter().chain(std::env::split_paths(&known))) {
             command.env("PATH", path);
         }
-        if machine != OUTSIDE {
+        if layout::is_node(machine) {
             let host = format!("unix://{}", self.socket(machine).display());
             command.env("SKEP_HOST", &host).env("DOCKER_HOST", &host);
         }
@@ -406,44 +447,14 @@ impl Lab {
             }
             self.boot(machine)?;
             self.plug_in(machine)?;
-        } else if machine != OUTSIDE && self.daemon_pid(machine).is_some() {
+        } else if layout::is_node(machine) && self.daemon_pid(machine).is_some() {
             self.kill_daemon(machine)?;
         }
-        if machine == OUTSIDE {
+        if !layout::is_node(machine) {
             return Ok(());
         }
         self.start_daemon(machine)?;
         self.wait_for_daemon(machine, &mut StepPrinter::new(&mut |_| {}))
-    }
-
-    /// Cuts the network between groups of machines, each written `n1,n2`, and returns the resulting sides.
-    pub fn partition(&self, groups: &[String]) -> Result<Vec<BTreeSet<String>>> {
-        let sides = layout::partition(groups, self.record.nodes)?;
-        switch::partition(&self.init(SWITCH)?, &sides)?;
-        Ok(sides)
-    }
-
-    /// Drops what the machines of one group (`n1,n2`) send to those of another one; the other direction works. An empty
-    /// group stands for all other machines.
-    pub fn partition_one_way(&self, from: &str, to: &str) -> Result<[BTreeSet<String>; 2]> {
-        let sides = layout::one_way(from, to, self.record.nodes)?;
-        switch::drop_between(&self.init(SWITCH)?, &sides)?;
-        Ok(sides)
-    }
-
-    /// Drops the packets of overlay networks from and to these nodes, as a firewall does that lets only the managers'
-    /// ports pass.
-    pub fn block_overlay(&self, nodes: &[String]) -> Result<()> {
-        nodes.iter().try_for_each(|node| self.known_node(node))?;
-        switch::drop_overlay(&self.init(SWITCH)?, nodes)
-    }
-
-    /// Removes all partitions. Returns the machines that are connected again.
-    pub fn heal(&self) -> Result<BTreeSet<String>> {
-        let all: BTreeSet<String> = layout::nodes(self.record.nodes).chain([OUTSIDE.to_owned()]).collect();
-        switch::drop_nothing(&self.init(SWITCH)?)?;
-        switch::partition(&self.init(SWITCH)?, std::slice::from_ref(&all))?;
-        Ok(all)
     }
 }
 

@@ -21,6 +21,8 @@ use rustix::thread::ThreadNameSpaceType;
 use serde::{Deserialize, Serialize};
 use skep_common::file::replace;
 
+use crate::{dns_stub, layout, switch};
+
 /// First argument of the helper that becomes a machine.
 pub const INIT: &str = "lab-init";
 /// First argument of the helper that enters one.
@@ -179,7 +181,7 @@ fn record(pid: u32, file: &Path) -> Result<()> {
     Ok(replace(file, &serde_json::to_vec(&Init { pid, started })?)?)
 }
 
-/// Process 1 of the machine: mounts `/proc`, then reaps child processes until it is killed.
+/// Process 1 of the machine: sets it up like a new server, then reaps child processes until it is killed.
 fn first_process(hostname: &str, file: &Path) -> Result<()> {
     use rustix::mount::{mount, mount_change};
     let mut signals = signal_hook::iterator::Signals::new([signal_hook::consts::SIGCHLD])?;
@@ -188,7 +190,16 @@ fn first_process(hostname: &str, file: &Path) -> Result<()> {
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     mount("proc", "/proc", "proc", MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, None)?;
     rustix::system::sethostname(hostname.as_bytes())?;
-    std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").ok();
+    // A new namespace inherits this setting from the host.
+    std::fs::write("/proc/sys/net/ipv4/ip_forward", "0")?;
+    switch::run(None, async |handle| switch::set_up(handle, "lo").await)?;
+    if layout::is_node(hostname) {
+        let resolv_conf = file.with_file_name("resolv.conf");
+        std::fs::write(&resolv_conf, dns_stub::RESOLV_CONF)?;
+        // The host may lack the file. The stub then still has its port.
+        let _ = rustix::mount::mount_bind(&resolv_conf, "/etc/resolv.conf");
+        dns_stub::start()?;
+    }
     replace(&ready_file(file), b"ready\n")?;
     loop {
         while let Ok(Some(_)) = rustix::process::wait(rustix::process::WaitOptions::NOHANG) {}

@@ -12,10 +12,10 @@ use anyhow::{Result, anyhow, bail};
 use serde::{Deserialize, Serialize};
 use skep_common::file::replace;
 
-use crate::layout::{OUTSIDE, SWITCH};
+use crate::layout::{SWITCH, is_node};
 use crate::machine::Init;
 use crate::progress::{STEP, StepPrinter};
-use crate::{Lab, Stage, switch};
+use crate::{Lab, Stage, nat, switch};
 
 /// How often a node tries to enter the swarm, and the pause before it tries again.
 const ATTEMPTS: usize = 20;
@@ -96,16 +96,22 @@ impl Lab {
     pub fn lacks(&self) -> Vec<MissingPart> {
         let record = &self.record;
         let daemons = record.stage >= Stage::Daemons;
-        let seen: Vec<ObservedMachine> = std::iter::once(OUTSIDE.to_owned())
-            .chain(self.nodes())
+        let seen: Vec<ObservedMachine> = self
+            .machines()
+            .into_iter()
             .map(|name| ObservedMachine {
                 on: self.init(&name).is_ok(),
                 cable: self.cable(&name),
-                daemon: (daemons && name != OUTSIDE).then(|| self.daemon_pid(&name).is_some()),
+                daemon: (daemons && is_node(&name)).then(|| self.daemon_pid(&name).is_some()),
                 name,
             })
             .collect();
         lacking(self.init(SWITCH).is_ok(), &seen, record.stage < Stage::Swarm || record.swarm_made)
+    }
+
+    /// The names of all machines except the switch, in the order in which they boot.
+    fn machines(&self) -> Vec<String> {
+        self.network.hosts.iter().map(|host| host.name.clone()).collect()
     }
 
     /// Gives the lab all that it lacks.
@@ -114,15 +120,15 @@ impl Lab {
         if self.init(SWITCH).is_err() {
             self.boot(SWITCH)?;
         }
-        switch::make(&self.init(SWITCH)?)?;
-        for machine in std::iter::once(OUTSIDE.to_owned()).chain(self.nodes()) {
+        switch::make(&self.init(SWITCH)?, &self.network)?;
+        for machine in self.machines() {
             if self.init(&machine).is_err() {
                 self.boot(&machine)?;
             }
             if !self.cable(&machine) {
                 self.plug_in(&machine)?;
             }
-            if self.record.stage >= Stage::Daemons && machine != OUTSIDE && self.daemon_pid(&machine).is_none() {
+            if self.record.stage >= Stage::Daemons && is_node(&machine) && self.daemon_pid(&machine).is_none() {
                 self.start_daemon(&machine)?;
             }
         }
@@ -149,7 +155,7 @@ impl Lab {
         fs::create_dir_all(self.layout.run_dir().join(name))?;
         let machine = Init::boot(&self.record.exe, &file, name)?;
         // A virtual machine has a disk anyway.
-        if matches!(name, OUTSIDE | SWITCH) || self.record.virtual_machines {
+        if !is_node(name) || self.record.virtual_machines {
             return Ok(());
         }
         self.attach_disk(name, &machine).inspect_err(|_| {
@@ -159,15 +165,16 @@ impl Lab {
     }
 
     pub(crate) fn plug_in(&self, name: &str) -> Result<()> {
-        let address = super::layout::address(name, self.record.nodes)?;
+        let host = self.host(name)?;
         let cable = Cable { switch: self.init(SWITCH)?, machine: self.init(name)? };
-        if self.record.behind_nat.contains(name) {
-            self.plug_in_behind_nat(name, address)?;
+        switch::plug_in(&cable.switch, &cable.machine, host)?;
+        if self.record.virtual_machines && is_node(name) {
+            self.start_guest(host)?;
         } else {
-            switch::plug_in(&cable.switch, &cable.machine, name, address)?;
+            switch::on(&cable.machine, async |handle| switch::configure(handle, &host.interfaces).await)?;
         }
-        if self.record.virtual_machines && name != OUTSIDE {
-            self.start_guest(name, address)?;
+        if let Some(kind) = host.nat {
+            nat::translate(&cable.machine, kind)?;
         }
         Ok(replace(&self.layout.cable_file(name), &serde_json::to_vec(&cable)?)?)
     }
@@ -184,8 +191,12 @@ impl Lab {
     fn make_swarm(&self, progress: &mut StepPrinter<'_>) -> Result<()> {
         let (managers, all) = (self.record.managers, self.nodes());
         let Some((first, others)) = all.split_first() else { return Ok(()) };
-        let address = self.address(first)?;
-        self.enter_swarm(first, &["swarm", "init", "--advertise-addr", &address], progress)?;
+        let address = self.swarm_address(first)?;
+        // As with Docker, the first node must be told which of several addresses to use. A virtual machine has one more,
+        // on its link to the lab. The other nodes detect theirs.
+        let has_several_addresses = self.host(first)?.interfaces.len() > 1 || self.record.virtual_machines;
+        let flags = if has_several_addresses { &["--advertise-addr", &address][..] } else { &[] };
+        self.enter_swarm(first, &[&["swarm", "init"], flags].concat(), progress)?;
         let token = |role: &str| -> Result<String> {
             Ok(self.skep_ok_within(STEP, first, &["swarm", "join-token", "--quiet", role])?.trim().to_owned())
         };
@@ -193,9 +204,8 @@ impl Lab {
             progress.call("the tokens of the swarm", || Ok((token("manager")?, token("worker")?)))?;
         for (i, node) in others.iter().enumerate() {
             let token = if i + 1 < managers { &manager } else { &worker };
-            let own = self.address(node)?;
             let to = format!("{address}:2377");
-            self.enter_swarm(node, &["swarm", "join", "--advertise-addr", &own, "--token", token, &to], progress)?;
+            self.enter_swarm(node, &["swarm", "join", "--token", token, &to], progress)?;
         }
         Ok(())
     }

@@ -1,112 +1,86 @@
-//! The lab's network: all machines connect to a bridge in the switch machine. A partition uses one bridge per side.
+//! Builds the lab's [`Network`]: a bridge for each segment in the switch machine, and a veth pair for each interface.
 
-use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use ipnet::Ipv4Net;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth};
-use rtnetlink::{LinkBridge, LinkUnspec, LinkVeth};
-use skep_net_kernel::nft::{Batch, Chain, ChainType, Family, Hook, Rule, Socket, TableId, Verdict};
+use rtnetlink::{LinkBridge, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::rtnl::{self, Handle};
 
-use crate::layout::PREFIX;
 use crate::machine::Init;
+use crate::topology::{Host, Interface, Network, interface_name};
 
-/// The bridge that connects all machines while there is no partition.
-const MAIN_BRIDGE: &str = "sw0";
-
-/// The end of a machine's cable, on the machine.
-pub(crate) const INTERFACE: &str = "eth0";
-
-/// The UDP ports of VXLAN and of the tunnel for encrypted networks.
-const OVERLAY_PORTS: [u16; 2] = [4789, 4790];
-const UDP: u8 = 17;
-
-/// Makes the switch.
-pub(crate) fn make(switch: &Init) -> Result<()> {
-    on(switch, async |handle| add_bridge(handle, MAIN_BRIDGE).await.map(|_| ()))
-}
-
-/// Connects a machine to the switch with a veth pair, and gives the machine its address.
-pub(crate) fn plug_in(switch: &Init, machine: &Init, name: &str, address: Ipv4Addr) -> Result<()> {
-    let far = network(machine)?;
-    // A restarted machine keeps its MAC address, because the other machines have cached it.
-    let [a, b, c, d] = address.octets();
-    let mac = vec![0x02, 0x53, a, b, c, d];
+/// Creates the bridges of the switch, and makes it the gateway of the public segments.
+pub(crate) fn make(switch: &Init, lab_network: &Network) -> Result<()> {
+    network(switch)?.set_sysctls(&[
+        ("net/ipv4/ip_forward", "1"),
+        // Machines with /32 addresses reach each other through the gateway.
+        ("net/ipv4/conf/all/send_redirects", "0"),
+        ("net/ipv4/conf/default/send_redirects", "0"),
+    ])?;
     on(switch, async |handle| {
-        let port = port(name);
-        // The veth pair of a killed machine still exists for a moment.
-        rtnl::remove_link(handle, &port).await?;
-        let peer = LinkUnspec::new_with_name(INTERFACE).address(mac).setns_by_fd(far.as_fd().as_raw_fd()).build();
-        let bridge = rtnl::index(handle, MAIN_BRIDGE).await?;
-        let pair = LinkVeth::new(&port, INTERFACE).set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
-        let added = handle.link().add(pair.controller(bridge).up().build()).execute().await;
-        added.with_context(|| format!("add veth pair {port} and {INTERFACE}"))
-    })?;
-    on(machine, async |handle| {
-        set_up(handle, "lo").await?;
-        set_up_with_address(handle, INTERFACE, address.into(), PREFIX).await
-    })
-}
-
-/// Gives every side a bridge of its own; the first side keeps the old one.
-pub(crate) fn partition(switch: &Init, sides: &[BTreeSet<String>]) -> Result<()> {
-    on(switch, async |handle| {
-        for (i, side) in sides.iter().enumerate() {
-            let bridge = add_bridge(handle, &format!("sw{i}")).await?;
-            for machine in side {
-                // A stopped machine has no link. It connects to the main bridge when it starts.
-                let port = port(machine);
-                if rtnl::index(handle, &port).await.is_ok() {
-                    attach(handle, &port, bridge).await?;
-                }
+        for segment in &lab_network.segments {
+            let bridge = add_bridge(handle, &segment.name).await?;
+            if segment.is_public {
+                // A bridge without its own MAC address takes that of a port, which changes when machines boot.
+                let with_mac = LinkUnspec::new_with_index(bridge).address(mac(segment.gateway().addr())).build();
+                handle.link().set(with_mac).execute().await.context("set the MAC address of the gateway")?;
+                add_address(handle, &segment.name, segment.gateway()).await?;
             }
         }
         Ok(())
     })
 }
 
-/// Drops frames from any machine of the first group to any of the second, and undoes what was dropped before.
-pub(crate) fn drop_between(switch: &Init, [from, to]: &[BTreeSet<String>; 2]) -> Result<()> {
-    let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (port(from), port(to))));
-    let rules = pairs.map(|(from, to)| Rule::new().iif_name(&from).oif_name(&to).verdict(Verdict::Drop));
-    drop_only(switch, rules.collect())
+/// Connects each interface of a machine to its segment. The interfaces get no addresses yet.
+pub(crate) fn plug_in(switch: &Init, machine: &Init, host: &Host) -> Result<()> {
+    let far = network(machine)?;
+    on(switch, async |handle| {
+        for (index, (port, interface)) in ports(host).zip(&host.interfaces).enumerate() {
+            let name = interface_name(index);
+            // The veth pair of a killed machine still exists for a moment.
+            rtnl::remove_link(handle, &port).await?;
+            let peer = LinkUnspec::new_with_name(&name).address(mac(interface.address.addr()));
+            let peer = peer.setns_by_fd(far.as_fd().as_raw_fd()).build();
+            let bridge = rtnl::index(handle, &interface.segment).await?;
+            let pair = LinkVeth::new(&port, &name).set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
+            let added = handle.link().add(pair.mtu(interface.mtu).controller(bridge).up().build()).execute().await;
+            added.with_context(|| format!("add veth pair {port} and {name}"))?;
+        }
+        Ok(())
+    })
 }
 
-/// Drops the packets of overlay networks from and to these machines, and undoes what was dropped before.
-pub(crate) fn drop_overlay(switch: &Init, machines: &[String]) -> Result<()> {
-    let directions =
-        machines.iter().flat_map(|name| [Rule::new().iif_name(&port(name)), Rule::new().oif_name(&port(name))]);
-    let to_ports =
-        |rule: Rule| OVERLAY_PORTS.map(|to| rule.clone().l4proto(UDP).destination_port(to).verdict(Verdict::Drop));
-    drop_only(switch, directions.flat_map(to_ports).collect())
+/// Gives the interfaces of a machine their MTUs and addresses, and adds its default route.
+pub(crate) async fn configure(handle: &Handle, interfaces: &[Interface]) -> Result<()> {
+    for (index, interface) in interfaces.iter().enumerate() {
+        let name = interface_name(index);
+        let settings = LinkUnspec::new_with_name(&name).mtu(interface.mtu).up().build();
+        handle.link().set(settings).execute().await.with_context(|| format!("set link {name} up"))?;
+        add_address(handle, &name, interface.address).await?;
+        if let Some(gateway) = interface.gateway {
+            let link = rtnl::index(handle, &name).await?;
+            let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(link);
+            let route = if interface.address.contains(&gateway) { route } else { route.onlink() };
+            handle.route().add(route.build()).execute().await.context("add the default route")?;
+        }
+    }
+    Ok(())
 }
 
-fn drop_only(switch: &Init, rules: Vec<Rule>) -> Result<()> {
-    let chain = Chain::base(ChainType::Filter, Hook::Forward, 0, rules);
-    let mut batch = Batch::new();
-    batch.reset_table(&dropped()).add_chain(&dropped(), "forward", &chain);
-    Ok(batch.commit(&mut Socket::open(&network(switch)?)?)?)
+/// The names of a machine's ports on the switch, in the order of its interfaces.
+pub(crate) fn ports(host: &Host) -> impl Iterator<Item = String> {
+    (0..host.interfaces.len()).map(|index| format!("{}-{index}", host.name))
 }
 
-/// Undoes [`drop_between`] and [`drop_overlay`].
-pub(crate) fn drop_nothing(switch: &Init) -> Result<()> {
-    let mut batch = Batch::new();
-    batch.remove_table(&dropped());
-    Ok(batch.commit(&mut Socket::open(&network(switch)?)?)?)
-}
-
-/// What the switch drops.
-fn dropped() -> TableId {
-    TableId::new(Family::Bridge, "dropped")
-}
-
-fn port(machine: &str) -> String {
-    format!("p-{machine}")
+/// A restarted machine keeps its MAC address, because the other machines have cached it.
+fn mac(address: Ipv4Addr) -> Vec<u8> {
+    [&[0x02, 0x53][..], &address.octets()].concat()
 }
 
 /// Creates a bridge, unless it exists. Returns its index.
@@ -130,10 +104,10 @@ pub(crate) async fn set_up(handle: &Handle, link: &str) -> Result<()> {
     changed.with_context(|| format!("set link {link} up"))
 }
 
-pub(crate) async fn set_up_with_address(handle: &Handle, link: &str, address: IpAddr, prefix: u8) -> Result<()> {
-    set_up(handle, link).await?;
-    let added = handle.address().add(rtnl::index(handle, link).await?, address, prefix).execute().await;
-    added.with_context(|| format!("add address {address}/{prefix} to link {link}"))
+/// Adds an address, unless the link has it.
+async fn add_address(handle: &Handle, link: &str, address: Ipv4Net) -> Result<()> {
+    let request = handle.address().add(rtnl::index(handle, link).await?, address.addr().into(), address.prefix_len());
+    request.replace().execute().await.with_context(|| format!("add address {address} to link {link}"))
 }
 
 pub(crate) fn network(machine: &Init) -> Result<Namespace> {

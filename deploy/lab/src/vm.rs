@@ -10,15 +10,14 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
-use rtnetlink::AddressMessageBuilder;
 use skep_guest::{Kernel, Tree};
 use skep_net_kernel::rtnl;
 
-use crate::guest::{ADDRESS, BINARY, GUEST, PORT};
-use crate::layout::{Layout, PREFIX};
+use crate::guest::{ADDRESS, BINARY, GUEST, PORT, interface_argument};
+use crate::layout::Layout;
 use crate::machine::Init;
-use crate::switch::{self, INTERFACE};
-use crate::{Lab, disk, output, until};
+use crate::topology::{Host, interface_name};
+use crate::{Lab, disk, output, switch, until};
 
 const EMULATOR: &str = "qemu-system-x86_64";
 /// Names the directory of an unpacked kernel package.
@@ -219,8 +218,9 @@ fn accelerator(kernel: &Kernel) -> &'static str {
 }
 
 impl Lab {
-    /// Starts the virtual machine of a node, in its namespaces, on its cable.
-    pub(crate) fn start_guest(&self, node: &str, address: Ipv4Addr) -> Result<()> {
+    /// Starts the virtual machine of a node, in its namespaces, on its cables.
+    pub(crate) fn start_guest(&self, host: &Host) -> Result<()> {
+        let node = host.name.as_str();
         let (layout, machine) = (&self.layout, self.init(node)?);
         let disk = layout.disk_file(node);
         if !disk.exists() {
@@ -228,7 +228,7 @@ impl Lab {
             disk::format(&disk, self.record.disk.unwrap_or(DISK), disk::FileSystem::Ext4)?;
         }
         let file = |path: PathBuf| format!("path={}", path.display());
-        let [a, b, c, d] = address.octets();
+        let interfaces: Vec<String> = host.interfaces.iter().map(interface_argument).collect();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
         let directory = layout.run_dir().join(node);
         let mut emulator = machine.command(&self.record.exe, EMULATOR);
@@ -242,14 +242,14 @@ impl Lab {
             .args([
                 "-append",
                 &format!(
-                    "console=ttyS0 loglevel=4 panic=-1 mitigations=off -- {GUEST} boot {node} {address}/{PREFIX} {now}"
+                    "console=ttyS0 loglevel=4 panic=-1 mitigations=off -- {GUEST} boot {node} {now} {}",
+                    interfaces.join(" ")
                 ),
             ])
             .args(["-chardev", &format!("file,id=console,append=on,{}", file(directory.join("console")))])
             .args(["-chardev", &format!("file,id=log,append=on,{}", file(layout.log(node)))])
             .args(["-serial", "chardev:console", "-serial", "chardev:log"])
-            .args(["-netdev", "tap,id=lab,ifname=tap0,script=no,downscript=no"])
-            .args(["-device", &format!("virtio-net-pci,netdev=lab,mac=02:54:{a:02x}:{b:02x}:{c:02x}:{d:02x}")])
+            .args(network_arguments(host))
             .args(["-netdev", &format!("user,id=own,restrict=on,hostfwd=tcp:127.0.0.1:{PORT}-{ADDRESS}:{PORT}")])
             .args(["-device", "virtio-net-pci,netdev=own"])
             .args(["-drive", &format!("file={},format=raw,if=virtio,cache=unsafe", disk.display())])
@@ -257,7 +257,7 @@ impl Lab {
             .stdout(Stdio::null())
             .stderr(fs::File::create(directory.join("emulator"))?);
         emulator.spawn().with_context(|| format!("{EMULATOR} could not be started"))?;
-        join(&machine, address).with_context(|| {
+        join(&machine, host).with_context(|| {
             let words = fs::read_to_string(directory.join("emulator")).unwrap_or_default();
             format!("the virtual machine of {node} did not start: {}", words.trim())
         })
@@ -277,24 +277,35 @@ impl Lab {
     }
 }
 
-/// Moves the node's address from its link to the guest.
-fn join(machine: &Init, address: Ipv4Addr) -> Result<()> {
-    let find_tap = || switch::on(machine, async |handle| Ok(rtnl::index(handle, "tap0").await.ok())).transpose();
-    until(PROBE_TIMEOUT, "the emulator's link tap0", find_tap)??;
-    switch::on(machine, async |handle| {
-        let cable = rtnl::index(handle, INTERFACE).await?;
-        let own = AddressMessageBuilder::<Ipv4Addr>::new().index(cable).address(address, PREFIX).build();
-        handle
-            .address()
-            .del(own)
-            .execute()
-            .await
-            .with_context(|| format!("delete address {address} of link {INTERFACE}"))?;
-        let bridge = switch::add_bridge(handle, "br0").await?;
-        for port in ["tap0", INTERFACE] {
-            switch::attach(handle, port, bridge).await?;
-            switch::set_up(handle, port).await?;
-        }
-        Ok(())
-    })
+/// The emulator's arguments for the interfaces of a node. Each has a TAP device.
+fn network_arguments(host: &Host) -> Vec<String> {
+    let mut arguments = Vec::new();
+    for (index, interface) in host.interfaces.iter().enumerate() {
+        let [a, b, c, d] = interface.address.addr().octets();
+        arguments.extend([
+            "-netdev".to_owned(),
+            format!("tap,id=lab{index},ifname=tap{index},script=no,downscript=no"),
+            "-device".to_owned(),
+            format!("virtio-net-pci,netdev=lab{index},mac=02:54:{a:02x}:{b:02x}:{c:02x}:{d:02x}"),
+        ]);
+    }
+    arguments
+}
+
+/// Bridges each cable of a node with the TAP device of the guest's interface.
+fn join(machine: &Init, host: &Host) -> Result<()> {
+    for index in 0..host.interfaces.len() {
+        let tap = format!("tap{index}");
+        let find_tap = || switch::on(machine, async |handle| Ok(rtnl::index(handle, &tap).await.ok())).transpose();
+        until(PROBE_TIMEOUT, &format!("the emulator's link {tap}"), find_tap)??;
+        switch::on(machine, async |handle| {
+            let bridge = switch::add_bridge(handle, &format!("br{index}")).await?;
+            for port in [&tap, &interface_name(index)] {
+                switch::attach(handle, port, bridge).await?;
+                switch::set_up(handle, port).await?;
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
 }

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 use serde::Serialize;
-use skep_lab::{Lab, Plan, Stage};
+use skep_lab::{Lab, Plan};
 
 #[derive(Debug, Parser)]
 struct Options {
@@ -80,7 +80,7 @@ fn main() -> Result<()> {
 /// `workers`: the number of real ones. The managers get no tasks.
 fn in_lab(workers: usize, output: Option<PathBuf>, run: impl FnOnce(&Lab) -> Result<Results>) -> Result<()> {
     let (name, nodes) = ("sim-scale".to_owned(), MANAGERS + workers);
-    let plan = Plan { name, nodes, managers: MANAGERS, stage: Stage::Swarm, disk: None, virtual_machines: false };
+    let plan = Plan::new(name, nodes, MANAGERS);
     let results = Lab::up(&plan, &skep_tests::artifact("skep")?, &mut |_| {}).and_then(|lab| {
         for node in &lab.nodes()[..MANAGERS] {
             lab.skep_ok(node, &["node", "update", "--availability", "drain", node])?;

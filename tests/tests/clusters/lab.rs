@@ -7,7 +7,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use skep_lab::layout::{OUTSIDE, SWITCH};
-use skep_lab::{Lab, MachineState, Plan, Stage, leftovers, machine};
+use skep_lab::{Lab, MachineState, Plan, leftovers, machine};
 use skep_net_kernel::nft;
 use skep_tests::{Cluster, ClusterPermit, artifact, eventually, lab_name};
 
@@ -343,8 +343,7 @@ fn a_crashed_lab_is_replaced_and_removed() -> Result<()> {
     let _permit = ClusterPermit::wait();
     let name = lab_name("crash");
     let _cleanup = RemoveLab(name.clone());
-    let plan =
-        Plan { name: name.clone(), nodes: 2, managers: 1, stage: Stage::Swarm, disk: None, virtual_machines: false };
+    let plan = Plan::new(name.clone(), 2, 1);
     let lab = Lab::up(&plan, &artifact("skep")?, &mut |_| {})?;
     // Possible state after a crash: a dead node, and an incomplete record.
     lab.kill("n2")?;
@@ -442,8 +441,7 @@ fn lab_up_repairs_an_interrupted_creation_and_a_dead_switch() -> Result<()> {
     let half = Lab::open(&name)?;
     assert!(!lacks(&half).is_empty(), "the lab was complete before the interruption");
 
-    let plan =
-        Plan { name: name.clone(), nodes: 2, managers: 1, stage: Stage::Swarm, disk: None, virtual_machines: false };
+    let plan = Plan::new(name.clone(), 2, 1);
     let mut said = Vec::new();
     let lab = Lab::up(&plan, &binary, &mut |line| said.push(line.to_owned()))?;
     let told = said.join("; ");

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::layout::OUTSIDE;
-use crate::{Lab, Plan, Stage, leftovers};
+use crate::{Lab, Plan, leftovers};
 
 /// How long one step may take before it counts as failed.
 const STEP: Duration = Duration::from_secs(60);
@@ -58,14 +58,7 @@ fn plan(name: &str, nodes: usize) -> Result<Plan> {
     if !leftovers(name).is_empty() {
         bail!("a lab named {name} is here already, and this would end it: skep lab down --name {name}");
     }
-    Ok(Plan {
-        name: name.to_owned(),
-        nodes,
-        managers: nodes.min(3),
-        stage: Stage::Swarm,
-        disk: None,
-        virtual_machines: false,
-    })
+    Ok(Plan::new(name, nodes, nodes.min(3)))
 }
 
 fn line(begun: Instant, what: &str) -> String {

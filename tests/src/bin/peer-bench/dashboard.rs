@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use skep_lab::{Lab, Plan, Stage};
+use skep_lab::{Lab, Plan};
 use skep_tests::{api, released, request, retry};
 
 use crate::report::publish;
@@ -28,7 +28,7 @@ pub(crate) fn measure() -> Result<()> {
     let mut rows = String::new();
     for (nodes, services) in SIZES {
         let name = "bench-dashboard".to_owned();
-        let plan = Plan { name, nodes, managers: 3, stage: Stage::Swarm, disk: None, virtual_machines: false };
+        let plan = Plan::new(name, nodes, 3);
         let row = Lab::up(&plan, &released("skep")?, &mut |_| {}).and_then(|lab| row(&lab, services));
         Lab::down(&plan.name)?;
         rows += &format!("| {nodes} nodes, {services} services | {} |\n", row?);

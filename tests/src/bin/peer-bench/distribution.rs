@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde::Serialize;
-use skep_lab::{Lab, Plan, Stage};
+use skep_lab::{Lab, Plan};
 use skep_tests::{released, retry, shell_archive};
 
 use crate::report::publish;
@@ -32,7 +32,7 @@ pub(crate) fn measure() -> Result<()> {
     // Each node has the layer and its files.
     let _fresh = [Fresh::disk(3 * u64::from(BYTES) * RECEIVERS as u64)?, Fresh::memory()?];
     let (name, nodes) = ("bench-distribution".to_owned(), RECEIVERS + 1);
-    let plan = Plan { name, nodes, managers: 1, stage: Stage::Swarm, disk: None, virtual_machines: false };
+    let plan = Plan::new(name, nodes, 1);
     let seconds = Lab::up(&plan, &released("skep")?, &mut |_| {}).and_then(|lab| distribute(&lab));
     Lab::down(&plan.name)?;
     let ((received_seconds, seconds), limit_seconds) = (seconds?, f64::from(BYTES) * 8.0 / f64::from(BITS_PER_SECOND));

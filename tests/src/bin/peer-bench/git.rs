@@ -4,7 +4,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use skep_lab::{Lab, Plan, Stage};
+use skep_lab::{Lab, Plan};
 use skep_tests::git::{GitServer, LOGIN, send_webhook, webhook_secret};
 use skep_tests::{api, released, retry};
 
@@ -21,7 +21,7 @@ const IDLE_PERIOD: Duration = Duration::from_mins(4);
 /// Writes the results into the document.
 pub(crate) fn measure() -> Result<()> {
     let name = LAB.to_owned();
-    let plan = Plan { name, nodes: 3, managers: 3, stage: Stage::Swarm, disk: None, virtual_machines: false };
+    let plan = Plan::new(name, 3, 3);
     let measured = rows(&Lab::up(&plan, &released("skep")?, &mut |_| {})?);
     Lab::down(&plan.name)?;
     let rows = measured?;

@@ -110,7 +110,7 @@ pub(crate) fn on_stage_with<T>(
         true => ("bench-peer", Stage::Machines, PathBuf::from("/usr/bin/docker")),
         false => ("bench-skep", Stage::Swarm, built("skep")?),
     };
-    let plan = Plan { name: name.to_owned(), nodes, managers: nodes, stage, disk: None, virtual_machines: false };
+    let plan = Plan { stage, ..Plan::new(name, nodes, nodes) };
     let image = built("whoami.tar")?;
     let lab = Lab::up(&plan, &built("skep")?, &mut |_| {})?;
     let mut contestant = Contestant { lab, engine, client, first: String::new() };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use skep_lab::{Lab, Plan, Stage};
+use skep_lab::{Lab, Plan};
 use skep_tests::postgres::PostgresPackages;
 use skep_tests::{api, released, retry};
 
@@ -27,8 +27,7 @@ pub(crate) fn measure() -> Result<()> {
     let mut rows = Vec::new();
     for part in [database, idle] {
         let name = "bench-standby".to_owned();
-        let plan =
-            Plan { name, nodes: 3, managers: 3, stage: Stage::Swarm, disk: Some(DISK_BYTES), virtual_machines: false };
+        let plan = Plan { disk: Some(DISK_BYTES), ..Plan::new(name, 3, 3) };
         let lab = Lab::up(&plan, &released("skep")?, &mut |_| {})?;
         let measured = packages.build(&lab).and_then(|()| {
             part(&lab, &mut |what, result, budget| {

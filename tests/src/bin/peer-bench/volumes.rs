@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use skep_lab::{Lab, Plan, Stage};
+use skep_lab::{Lab, Plan};
 use skep_tests::postgres::{Database, PostgresPackages};
 use skep_tests::released;
 
@@ -25,7 +25,7 @@ pub(crate) fn measure() -> Result<()> {
     let packages = PostgresPackages::find()?.context("PostgreSQL is not installed; run: make setup-test")?;
     let _fresh = [Fresh::disk(DISK_BYTES)?, Fresh::memory()?];
     let name = "bench-volumes".to_owned();
-    let plan = Plan { name, nodes: 3, managers: 3, stage: Stage::Swarm, disk: None, virtual_machines: false };
+    let plan = Plan::new(name, 3, 3);
     let lab = Lab::up(&plan, &released("skep")?, &mut |_| {})?;
     let rows = packages.build(&lab).and_then(|()| moves(&lab));
     Lab::down(&plan.name)?;

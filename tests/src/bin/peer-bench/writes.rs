@@ -29,8 +29,7 @@ pub(crate) fn compare() -> Result<()> {
     let comparison = Comparison::measure(ROUNDS, &ROWS, &[SKEP, "etcd 3.4"], |name| {
         let _fresh = [Fresh::disk(4 << 30)?, Fresh::memory()?];
         let stage = if *name == SKEP { Stage::Swarm } else { Stage::Machines };
-        let plan =
-            Plan { name: "bench-writes".into(), nodes: 3, managers: 3, stage, disk: None, virtual_machines: false };
+        let plan = Plan { stage, ..Plan::new("bench-writes", 3, 3) };
         let lab = Lab::up(&plan, &released("skep")?, &mut |_| {})?;
         let rates = if *name == SKEP { of_skep(&lab) } else { of_etcd(&lab) };
         Lab::down(&plan.name)?;

@@ -54,14 +54,7 @@ fn earlier_cluster(from: &Path, files: &Path) -> Result<Cluster> {
         std::fs::hard_link(from, &own)?;
         cluster.lab.set_binary(&node, &own)?;
     }
-    let plan = Plan {
-        name: cluster.name().to_owned(),
-        nodes: NODES,
-        managers: MANAGERS,
-        stage: Stage::Swarm,
-        disk: None,
-        virtual_machines: false,
-    };
+    let plan = Plan::new(cluster.name(), NODES, MANAGERS);
     cluster.lab = Lab::up(&plan, &artifact("skep")?, &mut |line| eprintln!("{line}"))?;
     let image = artifact("whoami.tar")?;
     for node in cluster.lab.nodes() {

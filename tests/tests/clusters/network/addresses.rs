@@ -13,7 +13,7 @@ use skep_tests::{Cluster, REQUEST_TIMEOUT, artifact, eventually};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-fn skep(cluster: &Cluster, node: &str, line: &str) -> Result<String> {
+pub(super) fn skep(cluster: &Cluster, node: &str, line: &str) -> Result<String> {
     Ok(cluster.skep(node, &line.split(' ').collect::<Vec<_>>())?.trim().to_owned())
 }
 
@@ -44,13 +44,13 @@ fn send_from(cluster: &Cluster, machine: &str, source: &str, to: &str) -> Result
     run(cluster, machine, "nft", &format!("table ip other {{ chain out {{ {chain} }} ; }}"))
 }
 
-fn load_image(cluster: &Cluster) -> Result<()> {
+pub(super) fn load_image(cluster: &Cluster) -> Result<()> {
     cluster.skep("n1", &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()]).map(drop)
 }
 
 /// Gives each node a task on an overlay network and in the mesh, and one on an encrypted network. Only n1 has the image
 /// at first.
-fn deploy(cluster: &Cluster) -> Result<()> {
+pub(super) fn deploy(cluster: &Cluster) -> Result<()> {
     load_image(cluster)?;
     skep(cluster, "n1", "network create --driver overlay open")?;
     skep(cluster, "n1", "network create --driver overlay --opt encrypted sealed")?;
@@ -60,12 +60,13 @@ fn deploy(cluster: &Cluster) -> Result<()> {
 }
 
 /// Repeats a request until the tasks of all nodes have answered it, without a failure in between.
-fn all_tasks_answer(what: &str, ask: impl Fn() -> Result<String>) -> Result<()> {
+fn all_tasks_answer(cluster: &Cluster, what: &str, ask: impl Fn() -> Result<String>) -> Result<()> {
+    let (nodes, _) = cluster.lab.size();
     eventually(what, || {
         let mut seen = BTreeSet::new();
-        for _ in 0..4 * NODES.len() {
+        for _ in 0..4 * nodes {
             seen.insert(ask()?);
-            if seen.len() == NODES.len() {
+            if seen.len() == nodes {
                 return Ok(());
             }
         }
@@ -75,12 +76,12 @@ fn all_tasks_answer(what: &str, ask: impl Fn() -> Result<String>) -> Result<()> 
 
 /// Sends requests between all nodes on both networks, and from outside through the mesh at each address. n1 forwards
 /// the commands.
-fn all_paths_work(cluster: &Cluster, addresses: &[String]) -> Result<()> {
+pub(super) fn all_paths_work(cluster: &Cluster, addresses: &[String]) -> Result<()> {
     // The requests need packets of the full size.
     let path = "x".repeat(4000);
     for service in ["open", "sealed"] {
-        for node in NODES {
-            all_tasks_answer(&format!("answers on network {service} for {node}"), || {
+        for node in &cluster.lab.nodes() {
+            all_tasks_answer(cluster, &format!("answers on network {service} for {node}"), || {
                 let container = skep(cluster, node, &format!("ps --quiet --filter name={service}"))?;
                 let get = format!("exec {container} /whoami get http://{service}/?{path} --timeout 3s");
                 let answer = skep(cluster, "n1", &get)?;
@@ -90,7 +91,7 @@ fn all_paths_work(cluster: &Cluster, addresses: &[String]) -> Result<()> {
     }
     for address in addresses {
         let published = format!("{address}:8080").parse()?;
-        all_tasks_answer(&format!("answers through {address}"), || {
+        all_tasks_answer(cluster, &format!("answers through {address}"), || {
             let answer = cluster.lab.ask(OUTSIDE, published, REQUEST_TIMEOUT)?;
             ensure!(answer.client == cluster.lab.address(OUTSIDE)?, "{answer:?}");
             Ok(answer.hostname)
@@ -99,8 +100,8 @@ fn all_paths_work(cluster: &Cluster, addresses: &[String]) -> Result<()> {
     Ok(())
 }
 
-fn first_addresses(cluster: &Cluster) -> Result<Vec<String>> {
-    NODES.iter().map(|node| cluster.lab.address(node)).collect()
+pub(super) fn first_addresses(cluster: &Cluster) -> Result<Vec<String>> {
+    cluster.lab.nodes().iter().map(|node| cluster.lab.address(node)).collect()
 }
 
 /// Starts a container that uses no network of the swarm, and requests its published port.
@@ -117,7 +118,7 @@ fn a_swarm_works_with_its_only_manager_behind_nat() -> Result<()> {
     a_container_starts(&cluster, "n1", 9000)?;
     all_paths_work(&cluster, &first_addresses(&cluster)?)?;
     // The node reaches the mesh at its loopback address, but not at its public one.
-    all_tasks_answer("answers for n1", || {
+    all_tasks_answer(&cluster, "answers for n1", || {
         Ok(cluster.lab.ask("n1", "127.0.0.1:8080".parse()?, REQUEST_TIMEOUT)?.hostname)
     })?;
     ensure!(cluster.lab.ask("n1", cluster.published_address("n1")?, REQUEST_TIMEOUT / 10).is_err());
@@ -134,7 +135,7 @@ fn a_swarm_works_with_its_only_manager_behind_nat() -> Result<()> {
 fn a_swarm_works_with_all_nodes_behind_nat() -> Result<()> {
     let cluster = Cluster::behind_nat("nat-all", 3, 3, &NODES)?;
     ip(&cluster, "router-n2", "route change 192.168.77.0/24 dev eth0 mtu lock 1400")?;
-    ip(&cluster, "router-n2", "route change 192.168.78.0/24 dev inside mtu lock 1400")?;
+    ip(&cluster, "router-n2", "route change 192.168.78.0/24 dev eth1 mtu lock 1400")?;
     deploy(&cluster)?;
     wait_for(&cluster, "n1", "info --format {{.Warnings}}", "don't reach node 192.168.77.2")?;
     all_paths_work(&cluster, &first_addresses(&cluster)?)?;

@@ -202,7 +202,7 @@ fn start(archive: &Path, nodes: usize, node: &str) -> Result<Cluster> {
 fn start_daemons(mut cluster: Cluster) -> Result<Cluster> {
     let nodes = cluster.lab.nodes().len();
     let (name, stage) = (cluster.name().to_owned(), Stage::Daemons);
-    let plan = Plan { name, nodes, managers: 1, stage, disk: None, virtual_machines: false };
+    let plan = Plan { stage, ..Plan::new(name, nodes, 1) };
     cluster.lab = Lab::up(&plan, &artifact("skep")?, &mut |_| {})?;
     Ok(cluster)
 }

@@ -55,14 +55,7 @@ fn cluster(binaries: &Binaries) -> Result<Cluster> {
         std::fs::hard_link(binaries.path("old"), &own)?;
         cluster.lab.set_binary(&node, &own)?;
     }
-    let plan = Plan {
-        name: cluster.name().to_owned(),
-        nodes: NODES,
-        managers: NODES,
-        stage: Stage::Swarm,
-        disk: None,
-        virtual_machines: false,
-    };
+    let plan = Plan::new(cluster.name(), NODES, NODES);
     cluster.lab = Lab::up(&plan, &artifact("skep")?, &mut |_| {})?;
     for node in cluster.lab.nodes() {
         cluster.skep(&node, &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
