@@ -131,19 +131,43 @@ fn answer(start: &[u8; 12]) -> Answer {
     code.filter(|code| start.starts_with(b"HTTP/") && *code >= 500).map_or(Answer::Good, Answer::Error)
 }
 
-/// Where a process listens instead of at `wanted`: on that port for local clients only, or else on another one.
-/// Reads files: not for async threads.
+/// Where a process listens instead of at `wanted`. Reads files: not for async threads.
 pub(super) fn other_listener(pid: i32, wanted: &[SocketAddr]) -> Option<SocketAddr> {
-    let mut found = crate::network::listeners::of_process(pid);
-    let is_wanted = |at: &SocketAddr| wanted.iter().any(|wanted| wanted.port() == at.port());
-    let open: Vec<u16> = found.iter().filter(|at| !at.ip().is_loopback()).map(SocketAddr::port).collect();
-    found.retain(|at| if is_wanted(at) { !open.contains(&at.port()) } else { !at.ip().is_loopback() });
-    found.into_iter().min_by_key(|at| (!is_wanted(at), at.port()))
+    misplaced(crate::network::listeners::of_process(pid), wanted)
+}
+
+/// A listener on a wanted port that has only another address, or else one on another port.
+fn misplaced(listeners: Vec<SocketAddr>, wanted: &[SocketAddr]) -> Option<SocketAddr> {
+    let has_wanted_port = |listener: &SocketAddr| wanted.iter().any(|wanted| wanted.port() == listener.port());
+    let is_reachable = |listener: &&SocketAddr| listener.ip().is_unspecified() || wanted.contains(listener);
+    let open_ports: Vec<u16> = listeners.iter().filter(is_reachable).map(SocketAddr::port).collect();
+    let is_misplaced = |listener: &SocketAddr| match has_wanted_port(listener) {
+        true => !open_ports.contains(&listener.port()),
+        false => !listener.ip().is_loopback(),
+    };
+    // A server that also listens on loopback has chosen the other address on purpose, so that one explains more.
+    let rank = |listener: &SocketAddr| (!has_wanted_port(listener), listener.ip().is_loopback(), listener.port());
+    listeners.into_iter().filter(is_misplaced).min_by_key(rank)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_listener_on_another_address_or_port_is_found() {
+        let wanted = [SocketAddr::from(([10, 0, 0, 5], 80))];
+        for (listeners, expected) in [
+            ("0.0.0.0:80 127.0.0.1:80", None),
+            ("10.0.0.5:80 10.0.1.8:80", None),
+            ("127.0.0.1:80 0.0.0.0:9000", Some("127.0.0.1:80")),
+            ("127.0.0.1:80 10.0.1.8:80", Some("10.0.1.8:80")),
+            ("127.0.0.11:25353 0.0.0.0:8080", Some("0.0.0.0:8080")),
+        ] {
+            let found = misplaced(listeners.split(' ').flat_map(str::parse).collect(), &wanted);
+            assert_eq!(found.map(|found| found.to_string()).as_deref(), expected, "{listeners}");
+        }
+    }
 
     #[test]
     fn only_a_status_from_500_is_an_error() {

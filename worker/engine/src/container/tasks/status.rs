@@ -116,8 +116,8 @@ fn failed_check_error(
     let advice = format!("if that is expected, set the label {HTTP_READY} to another path");
     match (failed_check, &expected[..]) {
         (FailedCheck::ClosedPorts(None), _) => closed,
-        (FailedCheck::ClosedPorts(Some(other)), _) if other.ip().is_loopback() => {
-            format!("{closed}: it listens on {other}, not 0.0.0.0:{}", other.port())
+        (FailedCheck::ClosedPorts(Some(other)), _) if expected.contains(&other.port().to_string()) => {
+            format!("{closed}: it listens only on {other}, not on 0.0.0.0:{}", other.port())
         }
         (FailedCheck::ClosedPorts(Some(other)), [port]) => {
             format!("{closed}: it listens on {}, not {port}", other.port())
