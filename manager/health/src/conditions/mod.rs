@@ -37,7 +37,7 @@ mod volumes;
 
 use skep_domain::services::listed_services;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{HealthReport, Role, Severity, SwarmTotals};
+use skep_proto::v1::{HealthReport, Severity, SwarmTotals};
 use skep_state::{FindError, State};
 
 use finding::Findings;
@@ -105,7 +105,7 @@ fn report(state: &State, observed: &Observations, findings: Findings) -> HealthR
     let with_tasks = state.services().filter(|service| !service.is_hidden());
     let totals = SwarmTotals {
         nodes: state.node_count() as u64,
-        managers: state.nodes().filter(|node| node.spec().role() == Role::Manager).count() as u64,
+        managers: state.nodes().filter(|node| observed.counts_as_manager(node)).count() as u64,
         services: listed_services(state).count() as u64,
         running_tasks: with_tasks.map(|service| state.task_totals(service.id()).running).sum(),
     };

@@ -20,7 +20,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind as Fault;
 use skep_proto::v1::{
     Availability, ConditionKind, DiskFault, DiskState, DownCause, LimitFault, Node, NodeFault, NodeRemark, NodeState,
-    OverlayFault, Severity,
+    OverlayFault, Role, Severity,
 };
 use skep_state::State;
 use skep_state::subnet::{parse_subnet, subnets_of};
@@ -141,7 +141,11 @@ pub(super) fn derive(state: &State, observed: &Observations, findings: &mut Find
                 .chain(unusable_address(state, stored))
                 .chain(overlapping_subnet(&subnets, stored))
                 .chain(outside_of_ingress(state, stored).filter(|_| *has_ingress_users))
-                .chain(unreachable(node, observed).map(|found| found.caused_by(causes.harm(node.id()))))
+                .chain(
+                    unreachable(node, observed)
+                        .or_else(|| without_vote(node, observed))
+                        .map(|found| found.caused_by(causes.harm(node.id()))),
+                )
             {
                 findings.add(found);
             }
@@ -283,6 +287,18 @@ fn unreachable(node: &Node, observed: &Observations) -> Option<Finding> {
         Finding::new(&subjects::node(node), ConditionKind::Unreachable, message)
             .hint(on(node, "skep info; skep doctor")),
     )
+}
+
+/// A promoted node gets its vote only when the leader has reached it and sent it the state.
+fn without_vote(node: &Node, observed: &Observations) -> Option<Finding> {
+    if node.spec().role() != Role::Manager || observed.counts_as_manager(node) {
+        return None;
+    }
+    let hint = format!(
+        "if this lasts, let the other managers reach {0} on port 2377/tcp, or run: skep node demote {0}",
+        node.name()
+    );
+    Some(finding(node, ConditionKind::Unreachable, "was promoted, but is not a voting manager yet").hint(hint))
 }
 
 fn availability(node: &Node) -> Option<Finding> {

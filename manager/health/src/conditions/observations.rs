@@ -28,6 +28,14 @@ pub struct Observations {
     pub conflict: Option<Hinted>,
 }
 
+impl Observations {
+    /// Whether a node has the role of a manager and a vote. While the voters are not known, the role decides.
+    pub(super) fn counts_as_manager(&self, node: &Node) -> bool {
+        let has_vote = node.raft_id().is_some_and(|id| self.voters.contains(&id));
+        node.spec().role() == skep_proto::v1::Role::Manager && (has_vote || self.voters.is_empty())
+    }
+}
+
 /// Whether the managers agree on the state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Consensus {
