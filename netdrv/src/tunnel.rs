@@ -8,30 +8,42 @@ use std::time::Duration;
 
 use skep_net_plan::{Desired, Overlay, tunnel_mtu};
 use skep_tunnel::{Client, Key, Own, Peer, Settings};
-use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// How long a round waits for the tunnel's process. All containers of the node wait for the round, so a slower request
 /// continues in the background.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time between two pings of the process, and between two attempts to start it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Settings for encrypted networks.
+/// Settings for encrypted networks. The running binary must call `skep_tunnel::run` for `tunnel DIRECTORY`.
 #[derive(Debug, Clone)]
 pub struct Encryption {
-    /// The `skep` binary. `skep tunnel DIRECTORY` runs the tunnel's process.
-    pub exe: PathBuf,
     /// The node's private key.
     pub key: Key,
 }
 
+/// What the process should do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Wanted {
+    /// The process of an earlier daemon stays as it is.
+    Unknown,
+    Running(Arc<Settings>),
+    Stopped,
+}
+
+/// The result of the last attempt to reach a wanted state.
+type Outcome = (Wanted, std::result::Result<(), skep_tunnel::Error>);
+
 #[derive(Debug)]
 pub(crate) struct Tunnel {
-    client: Arc<Mutex<Client>>,
-    /// The request that an earlier round stopped waiting for.
-    late: Option<AbortOnDropHandle<Result<()>>>,
+    wanted: watch::Sender<Wanted>,
+    outcome: watch::Receiver<Outcome>,
+    _supervisor: AbortOnDropHandle<()>,
     pub(crate) key: Key,
     /// The file at which the namespace is pinned.
     pub(crate) namespace: PathBuf,
@@ -39,35 +51,54 @@ pub(crate) struct Tunnel {
 
 impl Tunnel {
     pub(crate) fn new(encryption: &Encryption, directory: &Path) -> Self {
-        let client = Client::new(encryption.exe.clone(), directory.to_owned());
-        Self { client: Arc::new(Mutex::new(client)), late: None, key: encryption.key, namespace: directory.join("ns") }
+        let wanted = watch::Sender::new(Wanted::Unknown);
+        let (report, outcome) = watch::channel((Wanted::Unknown, Ok(())));
+        let supervisor = tokio::spawn(supervise(Client::new(directory.to_owned()), wanted.subscribe(), report));
+        let _supervisor = AbortOnDropHandle::new(supervisor);
+        Self { wanted, outcome, _supervisor, key: encryption.key, namespace: directory.join("ns") }
     }
 
-    /// Sends the settings to the process. Once the process was late, rounds don't wait for it until it answers again.
+    /// Keeps a process with these settings running.
     pub(crate) async fn set(&mut self, settings: Settings) -> Result<()> {
-        let silent = || Err(skep_tunnel::Error::Silent.into());
-        let mut wait = ROUND_TIMEOUT;
-        if let Some(late) = self.late.take_if(|late| late.is_finished()) {
-            if matches!(late.await?, Err(Error::Tunnel(skep_tunnel::Error::Silent))) {
-                wait = Duration::ZERO;
-            }
-        } else if self.late.is_some() {
-            return silent();
-        }
-        let client = Arc::clone(&self.client);
-        let request = async move { client.lock().await.set(&settings).await.map_err(Error::from) };
-        let mut request = AbortOnDropHandle::new(tokio::spawn(request));
-        let Ok(answer) = timeout(wait, &mut request).await else {
-            self.late = Some(request);
-            return silent();
-        };
-        answer?
+        Ok(self.request(Wanted::Running(Arc::new(settings))).await?)
     }
 
-    /// Ends the process. If it does not answer, it ends later, when it finds that its namespace was removed.
+    /// Ends the process.
     pub(crate) async fn stop(&mut self) {
-        self.late = None;
-        let _ = timeout(ROUND_TIMEOUT, async { self.client.lock().await.stop().await }).await;
+        let _ = self.request(Wanted::Stopped).await;
+    }
+
+    /// Waits for the result only if the state is new, so that a slow process does not delay each round.
+    async fn request(&mut self, wanted: Wanted) -> std::result::Result<(), skep_tunnel::Error> {
+        let is_new = self.wanted.send_if_modified(|before| std::mem::replace(before, wanted.clone()) != wanted);
+        let limit = if is_new { ROUND_TIMEOUT } else { Duration::ZERO };
+        match timeout(limit, self.outcome.wait_for(|(attempted, _)| *attempted == wanted)).await {
+            Ok(Ok(outcome)) => outcome.1.clone(),
+            Ok(Err(_)) | Err(_) => Err(skep_tunnel::Error::Silent),
+        }
+    }
+}
+
+/// Keeps the process in the wanted state. It has a task of its own, because a round may take long, or fail for other
+/// reasons.
+async fn supervise(mut client: Client, mut wanted: watch::Receiver<Wanted>, outcome: watch::Sender<Outcome>) {
+    loop {
+        let current = wanted.borrow_and_update().clone();
+        let result = match &current {
+            Wanted::Unknown => Ok(()),
+            Wanted::Running(settings) => client.ensure(settings).await,
+            Wanted::Stopped => {
+                client.stop().await;
+                Ok(())
+            }
+        };
+        let (is_running, is_healthy) = (matches!(current, Wanted::Running(_)), result.is_ok());
+        let _previous = outcome.send_replace((current, result));
+        tokio::select! {
+            changed = wanted.changed() => if changed.is_err() { return },
+            () = client.ended(), if is_healthy => {}
+            () = sleep(CHECK_INTERVAL), if is_running => {}
+        }
     }
 }
 

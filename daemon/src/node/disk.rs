@@ -18,7 +18,7 @@ pub(super) fn encryption(config: &Config) -> Result<Option<netdrv::Encryption>> 
     }
     let path = config.data_dir.join("tunnel.key");
     let key = netdrv::Key::open(&path).with_context(|| format!("the key in {} can't be used", path.display()))?;
-    Ok(Some(netdrv::Encryption { exe: std::env::current_exe()?, key }))
+    Ok(Some(netdrv::Encryption { key }))
 }
 
 /// The swarm state of a node whose member is not started yet: `Pending` if the disk has a swarm record, else inactive.

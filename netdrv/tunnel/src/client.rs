@@ -1,29 +1,38 @@
-//! The daemon's side: connects to the tunnel's process, starts it if necessary, and sends it the configuration.
+//! The daemon's side: starts the tunnel's process or finds that of an earlier daemon, sends it the configuration, and
+//! replaces it if it ends, freezes, or runs another binary.
 
 use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use futures::{SinkExt, StreamExt};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, pidfd_open, pidfd_send_signal, waitpid};
 use tokio::net::UnixStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::codec::{Framed, LinesCodec};
 
 use crate::process::{MAX_LINE, SOCKET};
 use crate::settings::{ControlMessage, Settings, TunnelResponse};
 
-/// How long the process may take to start, and to answer: it may get little CPU time.
+/// The running binary, also after its file was replaced.
+const BINARY: &str = "/proc/self/exe";
+/// How long the process may take to start, to answer and to exit: it may get little CPU time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long it may take to answer a ping, unless it is waiting for a CPU.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two tries to reach a process that starts.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Why the tunnel can't be configured.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// The process does not start.
     #[error("the process for encrypted networks can't be started: {0}")]
-    Start(#[source] io::Error),
+    Start(String),
     /// The process does not answer.
     #[error("the process for encrypted networks is not responding")]
     Silent,
@@ -32,50 +41,45 @@ pub enum Error {
     Refused(String),
 }
 
-type Connection = Framed<UnixStream, LinesCodec>;
-
-/// The connection to the process of one node.
+/// Controls the process of one node. The process continues if this value is dropped.
 #[derive(Debug)]
 pub struct Client {
-    /// This binary.
-    exe: PathBuf,
     directory: PathBuf,
-    connection: Option<Connection>,
+    process: Option<Process>,
     /// The configuration that the process has confirmed.
     confirmed: Option<Settings>,
 }
 
 impl Client {
-    /// `directory` contains the socket of the process and the namespace `ns` for the tunnel's link.
+    /// `directory` contains the socket of the process and the namespace `ns` for the tunnel's link. The running binary
+    /// must call [`run`](crate::run) for the arguments `tunnel DIRECTORY`.
     #[must_use]
-    pub fn new(exe: PathBuf, directory: PathBuf) -> Self {
-        Self { exe, directory, connection: None, confirmed: None }
+    pub fn new(directory: PathBuf) -> Self {
+        Self { directory, process: None, confirmed: None }
     }
 
-    /// Applies a configuration. Does nothing if the process already has it.
+    /// Makes sure that a healthy process has this configuration. If the process has it already, this is a ping.
     ///
     /// # Errors
-    /// The process does not start, does not answer, or can't apply the configuration.
-    pub async fn set(&mut self, settings: &Settings) -> Result<(), Error> {
-        if self.confirmed.as_ref() == Some(settings) && self.is_connected() {
+    /// No process starts, answers, or can apply the configuration.
+    pub async fn ensure(&mut self, settings: &Settings) -> Result<(), Error> {
+        if let Some(process) = &mut self.process
+            && !process.is_responsive().await
+        {
+            tracing::warn!("the process for encrypted networks ended or froze; starting another one");
+            self.kill().await;
+        }
+        if self.confirmed.as_ref() == Some(settings) {
             return Ok(());
         }
         self.confirmed = None;
-        let mut connection = match self.connection.take() {
-            Some(connection) if is_open(&connection) => connection,
-            _ => self.connect().await?,
-        };
-        let request = ControlMessage::Set(settings.clone());
-        let mut answer = ask(&mut connection, &request).await?;
+        let mut answer = self.send(settings).await?;
         if matches!(answer, TunnelResponse::Differs) {
-            self.connection = Some(connection);
-            self.stop().await;
-            connection = self.connect().await?;
-            answer = ask(&mut connection, &request).await?;
+            self.kill().await;
+            answer = self.send(settings).await?;
         }
         match answer {
             TunnelResponse::Done => {
-                self.connection = Some(connection);
                 self.confirmed = Some(settings.clone());
                 Ok(())
             }
@@ -84,67 +88,146 @@ impl Client {
         }
     }
 
+    /// Waits until the process has ended. Waits for ever if there is none.
+    pub async fn ended(&mut self) {
+        match &mut self.process {
+            // It sends only answers, so anything else is the end of the connection.
+            Some(process) => drop(process.connection.next().await),
+            None => std::future::pending().await,
+        }
+    }
+
     /// Ends the process, if there is one.
     pub async fn stop(&mut self) {
-        let connection = match self.connection.take() {
-            Some(connection) => Some(connection),
-            None => connect(&self.directory).await.ok(),
-        };
+        if self.process.is_none() {
+            self.process = Process::connect(&self.directory).await.ok();
+        }
+        if let Some(process) = &mut self.process {
+            // It removes the link of the kernel's WireGuard, which would keep the port until its namespace is gone.
+            let _ = timeout(PING_TIMEOUT, process.ask(&ControlMessage::Stop)).await;
+        }
+        self.kill().await;
+    }
+
+    async fn kill(&mut self) {
         self.confirmed = None;
-        if let Some(mut connection) = connection
-            && let Ok(TunnelResponse::Done) = ask(&mut connection, &ControlMessage::Stop).await
-        {
-            // The process closes the connection when it ends.
-            let _ = timeout(RESPONSE_TIMEOUT, connection.next()).await;
+        if let Some(process) = self.process.take() {
+            process.kill().await;
         }
     }
 
-    fn is_connected(&self) -> bool {
-        self.connection.as_ref().is_some_and(is_open)
-    }
-
-    async fn connect(&self) -> Result<Connection, Error> {
-        if let Ok(connection) = connect(&self.directory).await {
-            return Ok(connection);
+    async fn send(&mut self, settings: &Settings) -> Result<TunnelResponse, Error> {
+        let process = match &mut self.process {
+            Some(process) => process,
+            None => self.process.insert(Process::find_or_start(&self.directory).await?),
+        };
+        let answer = process.ask(&ControlMessage::Set(settings.clone())).await;
+        if answer.is_err() {
+            // A late answer would count for the next request.
+            self.kill().await;
         }
-        let process = tokio::process::Command::new(&self.exe)
-            .arg("tunnel")
-            .arg(&self.directory)
-            .env_clear()
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .process_group(0)
-            .spawn();
+        answer
+    }
+}
+
+/// A running process.
+#[derive(Debug)]
+struct Process {
+    connection: Framed<UnixStream, LinesCodec>,
+    pid: Pid,
+    /// Unlike the id, it never stands for another process.
+    pidfd: OwnedFd,
+}
+
+impl Process {
+    async fn find_or_start(directory: &Path) -> Result<Self, Error> {
+        if let Ok(mut found) = Self::connect(directory).await {
+            if found.runs_this_binary() && found.is_responsive().await {
+                return Ok(found);
+            }
+            tracing::info!("the process for encrypted networks runs another binary, or is frozen; replacing it");
+            found.kill().await;
+        }
+        let mut command = tokio::process::Command::new(BINARY);
+        command.arg0("skep").arg("tunnel").arg(directory).env_clear().process_group(0);
         // The process outlives the daemon. It ends on request, or when its namespace is removed.
-        drop(process.map_err(Error::Start)?);
+        drop(
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .spawn()
+                .map_err(|error| Error::Start(error.to_string()))?,
+        );
         let connected = async {
             loop {
-                match connect(&self.directory).await {
-                    Ok(connection) => return connection,
-                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+                match Self::connect(directory).await {
+                    Ok(process) => return process,
+                    Err(_) => sleep(RETRY_DELAY).await,
                 }
             }
         };
         timeout(RESPONSE_TIMEOUT, connected).await.map_err(|_| Error::Silent)
     }
+
+    async fn connect(directory: &Path) -> io::Result<Self> {
+        let stream = UnixStream::connect(directory.join(SOCKET)).await?;
+        let pid = stream.peer_cred()?.pid().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
+        let pidfd = pidfd_open(pid, PidfdFlags::empty())?;
+        Ok(Self { connection: Framed::new(stream, LinesCodec::new_with_max_length(MAX_LINE)), pid, pidfd })
+    }
+
+    fn runs_this_binary(&self) -> bool {
+        let identity = |path: &str| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+        identity(&format!("/proc/{}/exe", self.pid)) == identity(BINARY)
+    }
+
+    /// Whether it answers a ping. On a busy machine that may take long, and a new process would be no faster.
+    async fn is_responsive(&mut self) -> bool {
+        let (pid, deadline) = (self.pid, Instant::now() + RESPONSE_TIMEOUT);
+        let frozen = async {
+            // One check is not enough: it may have answered just before.
+            let mut was_idle = false;
+            while Instant::now() < deadline {
+                sleep(PING_TIMEOUT / 2).await;
+                let is_idle = !is_busy(pid);
+                if std::mem::replace(&mut was_idle, is_idle) && is_idle {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = self.ask(&ControlMessage::Ping) => answer.is_ok(),
+            () = frozen => false,
+        }
+    }
+
+    async fn ask(&mut self, request: &ControlMessage) -> Result<TunnelResponse, Error> {
+        let asked = async {
+            let request = serde_json::to_string(request).ok()?;
+            self.connection.send(request).await.ok()?;
+            let answer = self.connection.next().await?.ok()?;
+            serde_json::from_str(&answer).ok()
+        };
+        timeout(RESPONSE_TIMEOUT, asked).await.ok().flatten().ok_or(Error::Silent)
+    }
+
+    /// Kills it, and waits until it has released its port and its link.
+    async fn kill(self) {
+        let _ = pidfd_send_signal(&self.pidfd, Signal::KILL);
+        let Self { pid, pidfd, .. } = self;
+        let wait = move || {
+            let limit = Timespec::try_from(RESPONSE_TIMEOUT).ok();
+            let _ = poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], limit.as_ref());
+            // An upgrade keeps the daemon's process id, so the process of the previous binary may be a child too.
+            let _ = waitpid(Some(pid), WaitOptions::NOHANG);
+        };
+        let _ = tokio::task::spawn_blocking(wait).await;
+    }
 }
 
-/// The process sends only answers: if data can be read now, the connection is closed.
-fn is_open(connection: &Connection) -> bool {
-    matches!(connection.get_ref().try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
-}
-
-async fn connect(directory: &Path) -> io::Result<Connection> {
-    let stream = UnixStream::connect(directory.join(SOCKET)).await?;
-    Ok(Framed::new(stream, LinesCodec::new_with_max_length(MAX_LINE)))
-}
-
-async fn ask(connection: &mut Connection, request: &ControlMessage) -> Result<TunnelResponse, Error> {
-    let asked = async {
-        let request = serde_json::to_string(request).ok()?;
-        connection.send(request).await.ok()?;
-        let answer = connection.next().await?.ok()?;
-        serde_json::from_str(&answer).ok()
-    };
-    timeout(RESPONSE_TIMEOUT, asked).await.ok().flatten().ok_or(Error::Silent)
+/// Whether the main thread of a process runs, or waits for a CPU or for the disk (proc_pid_stat(5)).
+fn is_busy(pid: Pid) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with(['R', 'D']))
 }

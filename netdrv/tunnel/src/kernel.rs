@@ -57,7 +57,8 @@ impl Kernel {
             let remove = WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
             WireguardPeer(vec![WireguardPeerAttribute::PublicKey(peer.key), remove])
         });
-        let new = wanted.iter().filter(|peer| !self.peers.contains(peer)).map(|peer| peer_message(peer, self.port));
+        let new =
+            wanted.iter().filter(|peer| !self.peers.contains(peer)).flat_map(|peer| peer_messages(peer, self.port));
         let changes: Vec<WireguardPeer> = removed.chain(new).collect();
         // The size of a netlink message is limited.
         for peers in changes.chunks(PEERS_PER_MESSAGE) {
@@ -99,8 +100,9 @@ impl Kernel {
 /// Maximum number of peers in one netlink message.
 const PEERS_PER_MESSAGE: usize = 100;
 
-/// Describes a peer for the kernel. Its only allowed source address is its own.
-fn peer_message(peer: &Peer, port: u16) -> WireguardPeer {
+/// Adds a peer, whose only allowed source address is its own, and starts a handshake with it. The peer may still use a
+/// session of the previous link, and would notice that only after 15 seconds.
+fn peer_messages(peer: &Peer, port: u16) -> [WireguardPeer; 2] {
     let (family, bits) = match peer.address {
         IpAddr::V4(_) => (WireguardAddressFamily::Ipv4, 32),
         IpAddr::V6(_) => (WireguardAddressFamily::Ipv6, 128),
@@ -110,9 +112,18 @@ fn peer_message(peer: &Peer, port: u16) -> WireguardPeer {
         WireguardAllowedIpAttr::IpAddr(peer.address),
         WireguardAllowedIpAttr::Cidr(bits),
     ]);
-    WireguardPeer(vec![
+    // The kernel sends the first keepalive at once. Further ones are not needed.
+    let added = WireguardPeer(vec![
         WireguardPeerAttribute::PublicKey(peer.key),
         WireguardPeerAttribute::Endpoint(SocketAddr::new(peer.address, port)),
         WireguardPeerAttribute::AllowedIps(vec![own]),
-    ])
+        WireguardPeerAttribute::PersistentKeepalive(1),
+    ]);
+    [
+        added,
+        WireguardPeer(vec![
+            WireguardPeerAttribute::PublicKey(peer.key),
+            WireguardPeerAttribute::PersistentKeepalive(0),
+        ]),
+    ]
 }

@@ -5,8 +5,8 @@
 //! packets can't leave or enter, even if the tunnel does not work. Nodes have the same addresses inside and outside of
 //! the tunnel.
 //!
-//! [`run`] is the main function of the tunnel's process. The network driver uses [`Client`] to start it and to
-//! configure the peers.
+//! [`run`] is the main function of the tunnel's process. The network driver uses [`Client`] to start it, to
+//! configure the peers, and to keep it healthy.
 
 #![forbid(unsafe_code)]
 

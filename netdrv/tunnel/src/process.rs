@@ -96,6 +96,7 @@ async fn serve_connection(stream: UnixStream, directory: &Path, tunnel: &mut Tun
         let stop = matches!(request, Ok(ControlMessage::Stop));
         let answer = match request {
             Ok(ControlMessage::Set(settings)) => configure(directory, tunnel, &settings).await,
+            Ok(ControlMessage::Ping) => TunnelResponse::Done,
             Ok(ControlMessage::Stop) => match tunnel {
                 Some((_, Backend::Kernel(kernel))) => answer(kernel.remove().await),
                 _ => TunnelResponse::Done,

@@ -42,6 +42,8 @@ pub struct Peer {
 pub(crate) enum ControlMessage {
     /// Apply a configuration.
     Set(Settings),
+    /// Answer, to show that the process is not frozen.
+    Ping,
     /// End the process.
     Stop,
 }
