@@ -93,7 +93,8 @@ pub(crate) struct FloatingLoop {
 }
 
 impl FloatingLoop {
-    /// Renews the address for the last time. It then expires, unless the next daemon renews it in time.
+    /// Renews the address for the last time. It then expires, unless the next daemon renews it in time. If the
+    /// machine shuts down, it releases the address instead.
     pub(crate) async fn stop(&self) {
         self.stop.cancel();
         self.task.close();

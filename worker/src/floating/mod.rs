@@ -32,6 +32,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const JITTER: Duration = Duration::from_millis(200);
 /// How long the router may fail to answer. That is enough for its restart.
 const ROUTER_TIMEOUT: Duration = Duration::from_millis(2500);
+/// How long systemd may take to tell its state. The last renewal waits for that.
+const SYSTEMD_TIMEOUT: Duration = Duration::from_millis(200);
 /// The first renewals are announced, and then one in this many: a neighbour may miss an announcement.
 const ANNOUNCEMENTS: u64 = 10;
 /// How long a node whose hook has failed leaves the address to the others. That is enough for two of them to try.
@@ -84,6 +86,13 @@ async fn ask_router() -> std::io::Result<usize> {
     stream.read(&mut [0]).await
 }
 
+/// Whether systemd is stopping all services. A machine without it counts as staying up.
+async fn machine_is_shutting_down() -> bool {
+    let mut systemctl = tokio::process::Command::new("systemctl");
+    let answer = timeout(SYSTEMD_TIMEOUT, systemctl.arg("is-system-running").kill_on_drop(true).output()).await;
+    matches!(answer, Ok(Ok(output)) if output.stdout.starts_with(b"stopping"))
+}
+
 struct Candidate<'a> {
     worker: &'a WorkerState,
     votes: Votes,
@@ -108,7 +117,16 @@ impl Candidate<'_> {
                 None => _ = stop.run_until_cancelled(candidacy.changed()).await,
             }
         }
-        if self.claim.is_some() {
+        if self.claim.is_none() {
+            return;
+        }
+        if machine_is_shutting_down().await {
+            tracing::info!("the machine shuts down, so another node gets the floating IP");
+            let floating = self.worker.assigned.borrow().floating().cloned().unwrap_or_default();
+            self.give_up(&floating).await;
+            self.votes.finish_calls().await;
+        } else {
+            // The next daemon takes over before the address expires.
             self.step(&mut candidacy).await;
         }
     }

@@ -65,6 +65,11 @@ impl Votes {
         self.send(floating, true);
     }
 
+    /// Waits until all voters have answered. The caller sets the deadline.
+    pub(super) async fn finish_calls(&mut self) {
+        while self.calls.join_next().await.is_some() {}
+    }
+
     fn send(&mut self, floating: &FloatingIp, release: bool) -> mpsc::Receiver<bool> {
         while let Some(ended) = self.calls.try_join_next() {
             if let Ok(Some((failed, sequence))) = ended {

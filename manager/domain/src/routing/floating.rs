@@ -10,7 +10,8 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, FloatingIp, FloatingReport, FloatingVoter, Node, NodeState, Routing};
+use skep_proto::v1::node_fault::Kind;
+use skep_proto::v1::{Action, Availability, FloatingIp, FloatingReport, FloatingVoter, Node, NodeState, Routing};
 use skep_state::State;
 
 use super::record::stored;
@@ -85,6 +86,7 @@ pub fn run(draft: &mut Draft<'_>) {
         }
         draft.wake_at(draft.now + POLL_INTERVAL);
     }
+    prefer_best_holders(&draft.state, &mut floating.voters);
     if routing.floating.as_ref() != Some(&floating) {
         draft.put_record(Routing { floating: Some(floating), ..Arc::unwrap_or_clone(routing) });
     }
@@ -107,6 +109,46 @@ fn voter(state: &State, node: &Node) -> FloatingVoter {
     }
 }
 
+/// What speaks against a node as the holder of the address. The least is the best.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Drawbacks {
+    /// The number of nodes with tasks that it does not reach over the overlay networks.
+    silent_peers: usize,
+    /// It may be turned off soon.
+    is_drained: bool,
+}
+
+impl Drawbacks {
+    fn of(state: &State, node_id: &NodeId) -> Self {
+        let facts = state.node_facts(NodeFactsId::new(node_id.as_str()));
+        let silent = facts.iter().flat_map(|facts| &facts.faults).flat_map(|fault| match &fault.kind {
+            Some(Kind::Overlay(overlay)) => overlay.node_ids.len().checked_add(overlay.encrypted_node_ids.len()),
+            _ => None,
+        });
+        let is_drained = state.node(node_id).is_some_and(|node| node.spec().availability() == Availability::Drain);
+        Self { silent_peers: silent.sum(), is_drained }
+    }
+}
+
+/// Takes the address from the voters that are worse holders than another one. So it leaves a node that is drained or cut
+/// off, but stays in a swarm whose routers all run on drained managers.
+fn prefer_best_holders(state: &State, voters: &mut [FloatingVoter]) {
+    let drawbacks = |voter: &FloatingVoter| Drawbacks::of(state, NodeId::new(&voter.node_id));
+    let can_hold = |voter: &&FloatingVoter| {
+        let id = NodeId::new(&voter.node_id);
+        let has_error = || {
+            let facts = state.node_facts(NodeFactsId::new(&voter.node_id));
+            facts.is_some_and(|facts| facts.floating.as_ref().is_some_and(|report| !report.error.is_empty()))
+        };
+        let is_ready = state.node(id).is_some_and(|node| node_state(&node) == NodeState::Ready);
+        voter.may_hold && is_ready && router_fails_since(state, id).is_none() && !has_error()
+    };
+    let Some(best) = voters.iter().filter(can_hold).map(drawbacks).min() else { return };
+    for voter in voters {
+        voter.may_hold &= drawbacks(voter) <= best;
+    }
+}
+
 /// An odd number of nodes. Only voters take the address, so those that can do so come first.
 fn best_voters(state: &State, floating: &FloatingIp, now: UnixTime) -> Vec<FloatingVoter> {
     let address = floating.address.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
@@ -117,7 +159,9 @@ fn best_voters(state: &State, floating: &FloatingIp, now: UnixTime) -> Vec<Float
     nodes.sort_by_cached_key(|node| {
         let is_near = node.description().networks.iter().any(is_near);
         let fails = router_fails_since(state, node.id()).is_some_and(|at| !votes(node) || now >= at + FAULT_TIMEOUT);
-        std::cmp::Reverse((is_up(node), runs_router(state, node), !fails, is_near, votes(node), node.manager.is_some()))
+        let can_hold = (is_up(node), runs_router(state, node), !fails, is_near);
+        let is_drained = node.spec().availability() == Availability::Drain;
+        std::cmp::Reverse((can_hold, !is_drained, votes(node), node.manager.is_some()))
     });
     nodes.truncate(nodes.len().min(MAX_VOTERS).saturating_sub(1) | 1);
     nodes.into_iter().map(|node| voter(state, node)).collect()

@@ -94,6 +94,34 @@ fn the_address_moves_to_a_working_router_and_is_never_on_two_nodes() -> Result<(
 }
 
 #[test]
+fn the_address_leaves_a_node_that_is_drained_cut_off_or_shutting_down() -> Result<()> {
+    let cluster = Cluster::up("floatleave", 3, 1)?;
+    let lab = &cluster.lab;
+    skep(&cluster, "n1", "service create --detach --mode global --name web --label skep.http=shop.test whoami")?;
+    skep(&cluster, "n1", &format!("route settings --floating-ip {ADDRESS}"))?;
+    let first = next_holder(lab, "", "the setting")?;
+    skep(&cluster, "n1", &format!("node update --availability drain {first}"))?;
+    let second = next_holder(lab, &first, "a drain")?;
+    skep(&cluster, "n1", &format!("node update --availability active {first}"))?;
+    cluster.wait_for_tasks("n1", "web", 3)?;
+
+    lab.block_overlay(std::slice::from_ref(&second))?;
+    next_holder(lab, &second, "a blocked overlay")?;
+    lab.heal()?;
+    eventually("a healthy status", || skep_tests::status::require_healthy(lab, "n1"))?;
+
+    let third = next_holder(lab, "", "the repair")?;
+    let script = "mount -t tmpfs none /usr/local/sbin; cd /usr/local/sbin; printf '#!/bin/sh\\necho stopping' > systemctl; \
+                  chmod +x systemctl";
+    ensure!(lab.exec(&third, "sh")?.args(["-ec", script]).status()?.success());
+    lab.restart_daemon(&third)?;
+    let log = std::fs::read_to_string(lab.log(&third))?;
+    ensure!(log.contains("the machine shuts down"), "the address was left to expire");
+    next_holder(lab, "", "a shutdown")?;
+    cluster.down()
+}
+
+#[test]
 fn an_address_that_cannot_be_taken_is_reported_and_a_hook_moves_a_routed_one() -> Result<()> {
     let cluster = Cluster::up("floathook", 1, 1)?;
     let lab = &cluster.lab;
