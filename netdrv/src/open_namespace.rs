@@ -14,6 +14,7 @@ use skep_net_kernel::link::{self, Handle, Link};
 use skep_net_kernel::nft::{self, Batch};
 use skep_net_kernel::ns::{self, Namespace};
 use skep_net_plan::sysctl;
+use skep_net_plan::sysctl::{FORWARD_IPV4, FORWARD_IPV6};
 use skep_net_plan::{Family, VirtualServiceChange, VirtualServices};
 use tokio::task::spawn_blocking;
 
@@ -30,8 +31,20 @@ const IPVS: &str = "/proc/net/ip_vs";
 /// How long a balanced TCP connection may be idle: the same time as in connection tracking.
 const IDLE_TIMEOUT: Duration = Duration::from_hours(5 * 24);
 
-/// The sysctl that enables forwarding of IPv6 packets.
-const FORWARD_IPV6: &str = "net/ipv6/conf/all/forwarding";
+/// Enables forwarding on the links that exist, as `net/ipv4/ip_forward` would. If new links have it already, an
+/// administrator may have turned it off on some, and nothing changes.
+fn forward_on_existing_links() {
+    if fs::read_to_string(format!("/proc/sys/{FORWARD_IPV4}")).is_ok_and(|value| value.trim() == "1") {
+        return;
+    }
+    // First, so that no link that appears meanwhile is missed. The caller repeats it, and reports an error.
+    drop(fs::write(format!("/proc/sys/{FORWARD_IPV4}"), "1"));
+    let links = fs::read_dir("/proc/sys/net/ipv4/conf").into_iter().flatten().flatten();
+    for link in links.filter(|link| link.file_name() != "all") {
+        // The link may have been removed.
+        drop(fs::write(link.path().join("forwarding"), "1"));
+    }
+}
 
 /// Keeps routes from router advertisements. By default, a node that forwards packets ignores advertisements.
 fn keep_advertised_routes() {
@@ -178,6 +191,9 @@ impl OpenNamespace {
     pub(crate) async fn set_sysctls(&self, settings: Vec<(String, String)>) -> Result<()> {
         let namespace = self.namespace.clone();
         let write = move || {
+            if settings.iter().any(|(key, value)| key == FORWARD_IPV4 && value == "1") {
+                namespace.run(forward_on_existing_links)?;
+            }
             if settings.iter().any(|(key, value)| key == FORWARD_IPV6 && value == "1") {
                 namespace.run(keep_advertised_routes)?;
             }

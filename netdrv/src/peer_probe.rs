@@ -30,11 +30,16 @@ const PATHS_PER_ROUND: usize = 16;
 const MAX_SUSPECTS: usize = 32;
 /// A node is silent after this many rounds in a row without an answer.
 const SILENT_AFTER: u8 = 7;
+/// The same for a node that has never answered. That is enough for it to learn of this node, and shorter than the
+/// monitoring period of a deployment.
+const NEW_SILENT_AFTER: u8 = 3;
 /// How many answers make up for one lost probe. So a node also becomes silent if more than a third of its probes are
 /// lost.
 const ANSWERS_PER_LOSS: u8 = 2;
 /// How long a round waits for answers.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The shortest time between two searches for new paths.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// The size of a probe in bytes.
 const PACKET: u16 = 64;
 
@@ -47,8 +52,19 @@ pub struct SilentPeers {
     pub encrypted: Vec<String>,
     /// Whether several nodes are silent on one of these two paths, and none answers there.
     pub is_isolated: bool,
-    /// Whether probes were lost recently. The next round should follow soon.
-    pub has_suspects: bool,
+}
+
+impl SilentPeers {
+    /// Whether all nodes answer.
+    pub fn is_empty(&self) -> bool {
+        self.plain.is_empty() && self.encrypted.is_empty()
+    }
+
+    /// Whether a node is silent on the networks with or without encryption.
+    pub fn contains(&self, node_id: &str, encrypted: bool) -> bool {
+        let nodes = if encrypted { &self.encrypted } else { &self.plain };
+        nodes.iter().any(|silent| silent == node_id)
+    }
 }
 
 /// Probes the paths to other nodes.
@@ -65,11 +81,33 @@ impl PeerProbe {
         Self { desired, pins, paths: PeerPaths::default() }
     }
 
+    /// Whether probes were lost recently. The next round should follow soon.
+    pub fn has_suspects(&self) -> bool {
+        !self.paths.suspects.is_empty()
+    }
+
+    /// Waits until a node has got a ready task that had none before.
+    pub async fn new_path(&mut self) {
+        while self.desired.changed().await.is_ok() {
+            if self.update_targets() {
+                return;
+            }
+            // Each update goes through all tasks.
+            tokio::time::sleep(UPDATE_INTERVAL).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Returns whether there are new paths.
+    fn update_targets(&mut self) -> bool {
+        let desired = Arc::clone(&self.desired.borrow_and_update());
+        self.paths.set_targets(targets(&desired))
+    }
+
     /// Probes some paths. Takes a second if a node does not answer.
     pub async fn round(&mut self) -> SilentPeers {
         if self.desired.has_changed().unwrap_or(false) {
-            let desired = Arc::clone(&self.desired.borrow_and_update());
-            self.paths.set_targets(targets(&desired));
+            self.update_targets();
         }
         let mut by_network: BTreeMap<String, Vec<(PeerPath, Ipv4Addr)>> = BTreeMap::new();
         for (path, target) in self.paths.take_due() {
@@ -140,6 +178,9 @@ struct PathLoss {
 impl PathLoss {
     const MAX_DEBT: u8 = SILENT_AFTER * ANSWERS_PER_LOSS;
 
+    /// The state of a path that has never answered.
+    const UNTESTED: Self = Self { debt: (SILENT_AFTER - NEW_SILENT_AFTER) * ANSWERS_PER_LOSS, is_silent: false };
+
     /// A single answer does not end the silence: a path that loses most packets would change with each round.
     fn after(self, has_answered: bool) -> Self {
         let debt =
@@ -154,6 +195,8 @@ struct PeerPaths {
     targets: BTreeMap<PeerPath, ProbeTarget>,
     /// The paths with recent losses.
     suspects: BTreeMap<PeerPath, PathLoss>,
+    /// The new paths of `targets`, until they answer or are silent.
+    unconfirmed: BTreeSet<PeerPath>,
     /// The number of rounds since any node has answered, without and with encryption.
     unanswered_rounds: [u8; 2],
     /// The position in `targets` at which the next round continues.
@@ -161,12 +204,17 @@ struct PeerPaths {
 }
 
 impl PeerPaths {
-    fn set_targets(&mut self, mut targets: BTreeMap<PeerPath, ProbeTarget>) {
+    /// Returns whether there are new paths.
+    fn set_targets(&mut self, mut targets: BTreeMap<PeerPath, ProbeTarget>) -> bool {
         // The tasks of a silent node may be unready because of the fault, so such a node is probed until it answers.
         let is_silent = |path: &PeerPath| self.suspects.get(path).is_some_and(|loss| loss.is_silent);
         targets.retain(|path, target| target.has_ready_task || is_silent(path));
         self.suspects.retain(|path, _| targets.contains_key(path));
+        self.unconfirmed.retain(|path| targets.contains_key(path));
+        let known = self.unconfirmed.len();
+        self.unconfirmed.extend(targets.keys().filter(|path| !self.targets.contains_key(path)).cloned());
         self.targets = targets;
+        self.unconfirmed.len() > known
     }
 
     /// Begins a round.
@@ -183,7 +231,15 @@ impl PeerPaths {
         if has_answered {
             self.unanswered_rounds[usize::from(path.encrypted)] = 0;
         }
-        let loss = self.suspects.remove(&path).unwrap_or_default().after(has_answered);
+        let loss = match (self.suspects.remove(&path), self.unconfirmed.contains(&path)) {
+            // The first losses only showed that the path was not set up yet.
+            (_, true) if has_answered => PathLoss::default(),
+            (None, true) => PathLoss::UNTESTED.after(has_answered),
+            (known, _) => known.unwrap_or_default().after(has_answered),
+        };
+        if has_answered || loss.is_silent {
+            self.unconfirmed.remove(&path);
+        }
         if !loss.is_silent && self.targets.get(&path).is_none_or(|target| !target.has_ready_task) {
             self.targets.remove(&path);
         } else if loss.debt > 0 && self.suspects.len() < MAX_SUSPECTS {
@@ -199,7 +255,7 @@ impl PeerPaths {
         let is_isolated =
             nodes.iter().zip(self.unanswered_rounds).any(|(silent, rounds)| silent.len() > 1 && rounds >= SILENT_AFTER);
         let [plain, encrypted] = nodes;
-        SilentPeers { plain, encrypted, is_isolated, has_suspects: !self.suspects.is_empty() }
+        SilentPeers { plain, encrypted, is_isolated }
     }
 }
 
@@ -232,15 +288,27 @@ mod tests {
     fn a_node_is_silent_after_several_rounds_and_until_it_answers() {
         let mut paths = PeerPaths::default();
         paths.set_targets(peers(3, true));
+        rounds(&mut paths, 1, |_| true);
         rounds(&mut paths, SILENT_AFTER - 1, |node| node != "n1");
-        assert_eq!(paths.silent(), SilentPeers { has_suspects: true, ..SilentPeers::default() });
+        assert_eq!(paths.silent(), SilentPeers::default());
         rounds(&mut paths, 1, |node| node != "n1");
-        let silent = SilentPeers { plain: vec!["n1".into()], has_suspects: true, ..SilentPeers::default() };
+        let silent = SilentPeers { plain: vec!["n1".into()], ..SilentPeers::default() };
         assert_eq!(paths.silent(), silent);
         paths.set_targets(peers(3, false));
         assert_eq!((rounds(&mut paths, 1, |_| false).len(), paths.silent()), (1, silent), "its tasks became unready");
         rounds(&mut paths, SILENT_AFTER, |_| true);
         assert_eq!((paths.take_due().len(), paths.silent()), (0, SilentPeers::default()));
+    }
+
+    #[test]
+    fn a_node_that_has_never_answered_is_silent_sooner() {
+        let mut paths = PeerPaths::default();
+        assert!(paths.set_targets(peers(2, true)) && !paths.set_targets(peers(2, true)));
+        rounds(&mut paths, NEW_SILENT_AFTER - 1, |_| false);
+        assert!(paths.silent().is_empty());
+        rounds(&mut paths, 1, |node| node == "n0");
+        assert_eq!(paths.silent().plain, ["n1"]);
+        assert_eq!(paths.suspects.len(), 1, "the first losses of n0 don't count");
     }
 
     #[test]
@@ -261,6 +329,7 @@ mod tests {
     fn a_node_that_goes_down_is_not_reported() {
         let mut paths = PeerPaths::default();
         paths.set_targets(peers(1, true));
+        rounds(&mut paths, 1, |_| true);
         rounds(&mut paths, SILENT_AFTER - 1, |_| false);
         paths.set_targets(peers(1, false));
         rounds(&mut paths, SILENT_AFTER, |_| false);

@@ -75,8 +75,10 @@ struct KernelFacts {
     underlay: Option<UnderlayLink>,
     /// Whether bridged packets pass the node's IP hooks: see `Facts::bridged`.
     bridged: bool,
-    /// Whether the node forwarded packets before Skep enabled it; `None`: not read yet.
-    router: Option<bool>,
+    /// See `Facts::router`.
+    router: bool,
+    /// See `Facts::routes_by_source`.
+    routes_by_source: bool,
     /// Paths to other nodes whose MTU is smaller than the underlay's.
     narrow_paths: NarrowPaths,
     /// Parent links of the networks for which VLAN links were kept; `None`: unused VLAN links were not removed yet.
@@ -215,6 +217,9 @@ impl Reconciler {
         if resync == Resync::Scheduled || !self.cached.contains_key(&NamespaceId::Host) {
             self.kernel.bridged = self.setting("net/bridge/bridge-nf-call-iptables").await? == 1;
         }
+        if resync != Resync::None || !self.cached.contains_key(&NamespaceId::Host) {
+            self.read_host_routing().await?;
+        }
         let desired = self.desired.clone();
         let (sandboxes, complete) = self.lease(&observed, &mut failures);
         let facts = Facts {
@@ -223,7 +228,8 @@ impl Reconciler {
             sandboxes,
             slots: self.addresses.slots.clone(),
             bridged: self.kernel.bridged,
-            router: self.is_router(observed.get(&NamespaceId::Host)).await?,
+            router: self.kernel.router,
+            routes_by_source: self.kernel.routes_by_source,
             limits: paths::limits(&desired, &self.kernel.narrow_paths),
         };
         let mut wanted = self.planner.next(&desired, &facts);

@@ -261,6 +261,7 @@ impl Worker {
             engine: worker.0.engine.clone(),
             facts: worker.0.facts.clone(),
             assigned: assigned.subscribe(),
+            silent: monitor.silent_peers(),
             applied: applied_sender,
             fails: Arc::default(),
         };
@@ -277,7 +278,7 @@ impl Worker {
         let configure_network = configure_network(
             assigned.subscribe(),
             sandboxes,
-            RemoteNodes { others, lost: lost.subscribe(), peers, sources },
+            RemoteNodes { others, lost: lost.subscribe(), silent: monitor.silent_peers(), peers, sources },
             network,
             local,
         );
@@ -382,7 +383,7 @@ impl Worker {
         let services = self.assignments();
         let ports: BTreeSet<_> = services.kinds().flat_map(network_config::ingress_ports).collect();
         if !ports.is_empty() {
-            let taken = tokio::task::spawn_blocking(move || listeners::taken(ports)).await.unwrap_or_default();
+            let taken = tokio::task::spawn_blocking(move || listeners::displaced(ports)).await.unwrap_or_default();
             let warning = |taken| format!("WARNING: {taken}, and a service publishes this port and gets its traffic");
             warnings.extend(taken.into_iter().map(warning));
         }

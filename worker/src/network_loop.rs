@@ -3,20 +3,31 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_engine::{NodeNetwork, listeners};
+use skep_net_plan::NodePort;
+use skep_netdrv::SilentPeers;
 use skep_proto::id::OwnedTaskId;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{MissedTickBehavior, interval};
 
 use crate::assignments::Assignments;
 use crate::peers::introductions::{self, NodeAddresses};
 use crate::peers::reachability;
 use crate::{attachments, network_config};
 
+/// The time between two searches for programs that have begun or ended to listen on a loopback address. The kernel sends
+/// no notification, and each search goes through all sockets.
+const LISTENERS_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The other nodes that have tasks of services, and those that are not reachable.
 pub(crate) struct RemoteNodes {
     pub(crate) others: watch::Sender<BTreeSet<IpAddr>>,
     pub(crate) lost: watch::Receiver<BTreeSet<IpAddr>>,
+    /// The nodes that don't answer over the overlay networks.
+    pub(crate) silent: watch::Receiver<SilentPeers>,
     /// The nodes on this node's networks, and the addresses from which their packets arrive.
     pub(crate) peers: watch::Sender<NodeAddresses>,
     pub(crate) sources: watch::Receiver<NodeAddresses>,
@@ -31,7 +42,9 @@ pub(crate) async fn configure_network(
     facts: network_config::LocalNode,
 ) {
     let mut builder = network_config::ConfigBuilder::new(facts);
-    let mut published = BTreeSet::new();
+    let mut published = PublishedPorts::default();
+    let mut searches = interval(LISTENERS_INTERVAL);
+    searches.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let current = Arc::clone(&assigned.borrow_and_update());
         let open = sandboxes.borrow_and_update().clone();
@@ -39,6 +52,7 @@ pub(crate) async fn configure_network(
         let others = reachability::others(&desired);
         nodes.others.send_if_modified(|before| std::mem::replace(before, others) != *before);
         reachability::leave_out(&mut desired, &nodes.lost.borrow_and_update());
+        reachability::avoid_silent(&mut desired, &nodes.silent.borrow_and_update());
         let peers = introductions::peers(&desired);
         desired.peer_sources = introductions::differing(&peers, &nodes.sources.borrow_and_update());
         nodes.peers.send_if_modified(|before| std::mem::replace(before, peers) != *before);
@@ -49,27 +63,67 @@ pub(crate) async fn configure_network(
                 "the network configuration of an assignment is invalid"
             );
         }
-        let ports: BTreeSet<_> = current.kinds().flat_map(network_config::ingress_ports).collect();
+        let new_ports = published.set(current.kinds().flat_map(network_config::ingress_ports).collect()).await;
+        desired.listeners.clone_from(&published.listeners);
         // Before the first assignment, the network configuration of the earlier daemon is kept, unless the stored
         // assignments contain all open sandboxes.
         if current.generation > 0 && current.covers(&open) {
             network.set_swarm(Arc::new(desired), attachments::attachments(&current));
         }
-        let new_ports: Vec<_> = ports.difference(&published).copied().collect();
-        published = ports;
-        if !new_ports.is_empty() {
-            for taken in tokio::task::spawn_blocking(move || listeners::taken(new_ports)).await.unwrap_or_default() {
-                tracing::warn!(
-                    problem = taken,
-                    "a service publishes a port on which a program listens; the service gets the traffic"
-                );
+        warn_about_displaced(new_ports).await;
+        loop {
+            let changed = tokio::select! {
+                changed = assigned.changed() => changed,
+                changed = sandboxes.changed() => changed,
+                changed = nodes.lost.changed() => changed,
+                changed = nodes.silent.changed() => changed,
+                changed = nodes.sources.changed() => changed,
+                _ = searches.tick(), if !published.ports.is_empty() => {
+                    if !published.find_listeners().await {
+                        continue;
+                    }
+                    Ok(())
+                }
+            };
+            if changed.is_err() {
+                return;
             }
+            break;
         }
-        tokio::select! {
-            changed = assigned.changed() => if changed.is_err() { return },
-            changed = sandboxes.changed() => if changed.is_err() { return },
-            changed = nodes.lost.changed() => if changed.is_err() { return },
-            changed = nodes.sources.changed() => if changed.is_err() { return },
+    }
+}
+
+/// The ports of the routing mesh, and the programs of this node that have one of them on a loopback address.
+#[derive(Default)]
+struct PublishedPorts {
+    ports: BTreeSet<NodePort>,
+    listeners: BTreeSet<NodePort>,
+}
+
+impl PublishedPorts {
+    /// Returns the ports that are new. Their listeners are known afterwards, so these lose no packet.
+    async fn set(&mut self, ports: BTreeSet<NodePort>) -> Vec<NodePort> {
+        let new_ports = ports.difference(&self.ports).copied().collect();
+        if self.ports != ports {
+            self.ports = ports;
+            self.find_listeners().await;
         }
+        new_ports
+    }
+
+    /// Returns whether they have changed.
+    async fn find_listeners(&mut self) -> bool {
+        let ports = self.ports.clone();
+        let Ok(found) = spawn_blocking(move || listeners::on_loopback(&ports)).await else { return false };
+        std::mem::replace(&mut self.listeners, found) != self.listeners
+    }
+}
+
+async fn warn_about_displaced(new_ports: Vec<NodePort>) {
+    if new_ports.is_empty() {
+        return;
+    }
+    for problem in spawn_blocking(move || listeners::displaced(new_ports)).await.unwrap_or_default() {
+        tracing::warn!(problem, "a service publishes a port on which a program listens; the service gets the traffic");
     }
 }

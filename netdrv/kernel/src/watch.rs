@@ -1,7 +1,8 @@
 //! Notifies its caller when objects in a network namespace were changed or removed. The caller then reads the namespace
 //! to find out what changed.
 //!
-//! Notifications about added objects are ignored, because they do not change the wanted ones. When a socket's queue is
+//! Notifications about added objects are ignored, because they do not change the wanted ones. Policy rules do, and so
+//! does the setting for forwarding. When a socket's queue is
 //! full, the kernel drops notifications, which counts as a change. One epoll descriptor contains the sockets of all
 //! namespaces (two each), so the async runtime has to watch only one.
 //!
@@ -23,13 +24,18 @@ use tokio::io::unix::AsyncFd;
 
 use crate::ns::{self, Namespace};
 
-/// `RTNLGRP_LINK`, `_NEIGH` (forwarding entries too), `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV4_RULE`.
-const ROUTE_GROUPS: [u32; 5] = [1, 3, 5, 7, 8];
+/// `RTNLGRP_LINK`, `_NEIGH` (forwarding entries too), `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV4_RULE`, `_IPV4_NETCONF`.
+const ROUTE_GROUPS: [u32; 6] = [1, 3, 5, 7, 8, 24];
 /// `NFNLGRP_NFTABLES`.
 const NFTABLES_GROUP: u32 = 7;
 /// `RTM_NEWLINK`, and the removals of links, addresses, routes, neighbours and rules.
 const NEW_LINK: u16 = 16;
 const REMOVALS: [u16; 5] = [17, 21, 25, 29, 33];
+/// `RTM_NEWRULE` and `RTM_NEWNETCONF`.
+const NEW_RULE: u16 = 32;
+const NEW_SETTINGS: u16 = 80;
+/// `NETCONFA_IFINDEX_ALL`. It is the value of a settings message's first attribute, where a link has its flags.
+const ALL_LINKS: u32 = (-1_i32).cast_unsigned();
 /// `IFF_UP` in the flags of a link.
 const UP: u32 = 1;
 /// Size of a socket's receive buffer in bytes, for some hundred messages.
@@ -200,7 +206,8 @@ fn is_relevant(datagram: &[u8]) -> bool {
         let kind = rest.get(4..6).and_then(|bytes| bytes.try_into().ok()).map_or(0, u16::from_ne_bytes);
         let flags = rest.get(24..28).and_then(|bytes| bytes.try_into().ok()).map_or(UP, u32::from_ne_bytes);
         // Message types of netfilter have the subsystem in their upper byte. All changes of rulesets are relevant.
-        if kind >= 0x100 || REMOVALS.contains(&kind) || (kind == NEW_LINK && flags & UP == 0) {
+        let changes_routing = kind == NEW_RULE || (kind == NEW_SETTINGS && flags == ALL_LINKS);
+        if kind >= 0x100 || REMOVALS.contains(&kind) || (kind == NEW_LINK && flags & UP == 0) || changes_routing {
             return true;
         }
         match crate::netlink::split(rest) {

@@ -334,6 +334,8 @@ pub enum Expr {
     /// Matches a TCP destination port as iptables does, whose older versions can't read the native form. The rule must
     /// match TCP before.
     IptablesTcpPort(u16),
+    /// Keeps the packet out of connection tracking. Must run before it (priority `raw`).
+    Notrack,
     /// Counts packets and bytes.
     Counter,
     /// Rejects the packet and notifies the sender.
@@ -346,6 +348,8 @@ pub mod ct_state {
     pub const INVALID: u32 = 1;
     /// Belongs to a connection with packets in both directions.
     pub const ESTABLISHED: u32 = 2;
+    /// An ICMP error about a connection.
+    pub const RELATED: u32 = 4;
     /// Starts a connection.
     pub const NEW: u32 = 8;
 }
@@ -354,6 +358,8 @@ pub mod ct_state {
 pub mod ct_status {
     /// Packets were seen in both directions.
     pub const SEEN_REPLY: u32 = 1 << 1;
+    /// Its source address is translated.
+    pub const SRC_NAT: u32 = 1 << 4;
     /// Its destination address is translated.
     pub const DST_NAT: u32 = 1 << 5;
 }

@@ -16,19 +16,12 @@ use skep_nftables::{Elements, Family, Table, TableId, Value};
 
 use crate::desired::Protocol;
 use rules::balancer::{PORT_SLOTS, VIP_SLOTS};
-use rules::host::DROP_BETWEEN_OTHERS;
 pub use transaction::diff_tables;
 
 /// Skep's table of a family.
 #[must_use]
 pub fn table_id(family: Family) -> TableId {
     TableId::new(family, "skep")
-}
-
-/// Whether an observed table prevents forwarding between links that Skep did not create.
-#[must_use]
-pub fn drops_between_other_links(table: &ObservedTable) -> bool {
-    table.chains.get("forward").is_some_and(|tags| tags.iter().any(|tag| tag.starts_with(DROP_BETWEEN_OTHERS)))
 }
 
 /// Reads the slots from an observed IPv4 table of a balancer, so that a restarted driver keeps them. Elements that Skep

@@ -2,6 +2,12 @@
 
 use std::collections::BTreeMap;
 
+/// Enables the forwarding of IPv4 packets that arrive through new links. The driver also sets it for the existing ones.
+/// Skep leaves `net/ipv4/ip_forward` to the administrator, so that it says whether the node is meant to be a router.
+pub const FORWARD_IPV4: &str = "net/ipv4/conf/default/forwarding";
+/// Enables the forwarding of IPv6 packets. The kernel has no such setting for each link.
+pub const FORWARD_IPV6: &str = "net/ipv6/conf/all/forwarding";
+
 /// How long connection tracking remembers a silent TCP connection of which one side has stopped sending.
 const HALF_CLOSED_TIMEOUT: &str = "net/netfilter/nf_conntrack_tcp_timeout_close_wait";
 /// The kernel's value, in seconds. A later answer would be neither translated nor routed to its balancer.

@@ -6,9 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_net_kernel::link::TABLE_MAIN;
-use skep_net_plan::{
-    Family, FrontendKey, NamespaceId, ObservedState, PlannedNamespace, Slots, drops_between_other_links, slots_of,
-};
+use skep_net_plan::{Family, FrontendKey, NamespaceId, ObservedState, PlannedNamespace, Slots, slots_of};
 use tokio::task::spawn_blocking;
 
 use super::Reconciler;
@@ -171,23 +169,13 @@ impl Reconciler {
         Ok(UnderlayLink { address, mtu, behind_nat })
     }
 
-    /// Whether the node forwarded packets before Skep enabled it. The table of an earlier daemon shows what that daemon
-    /// found.
-    pub(super) async fn is_router(&mut self, observed: Option<&Arc<ObservedState>>) -> Result<bool> {
-        if let Some(known) = self.kernel.router {
-            return Ok(known);
-        }
-        let own = observed.and_then(|observed| observed.tables.iter().find(|(id, _)| id.family == Family::Ip));
-        let router = match own {
-            Some((_, table)) => !drops_between_other_links(table),
-            None => {
-                let Some(node) = self.open_namespaces.get(&NamespaceId::Host) else { return Err(Error::Stopped) };
-                let namespace = node.namespace.clone();
-                spawn_blocking(move || namespace.sysctl("net/ipv4/ip_forward")).await?? == "1"
-            }
-        };
-        self.kernel.router = Some(router);
-        Ok(router)
+    /// Reads what the administrator has set up for the node's own routing.
+    pub(super) async fn read_host_routing(&mut self) -> Result<()> {
+        let Some(node) = self.open_namespaces.get(&NamespaceId::Host) else { return Err(Error::Stopped) };
+        let rules = node.link.rules().await?;
+        self.kernel.routes_by_source = rules.iter().any(|rule| !rule.v6 && rule.source.is_some());
+        self.kernel.router = self.setting("net/ipv4/ip_forward").await? != 0;
+        Ok(())
     }
 
     /// A sysctl of the node; 0 if its module is not loaded.

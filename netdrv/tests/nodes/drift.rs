@@ -66,7 +66,8 @@ async fn drift_is_repaired_and_counted() -> Result<()> {
     }
     repaired(before, "neighbours and forwarding entries deleted".into()).await?;
     let before = c.status(0).repaired;
-    namespaces[0].1.set_sysctl("net/ipv4/ip_forward", "0")?;
+    // The kernel passes only a change of this setting on to the links.
+    namespaces[0].1.set_sysctls(&[("net/ipv4/ip_forward", "1"), ("net/ipv4/ip_forward", "0")])?;
     repaired(before, "forwarding switched off".into()).await
 }
 

@@ -5,6 +5,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 
 use anyhow::{Result, ensure};
 use skep_net_kernel::ns::Namespace;
+use skep_net_plan::sysctl::FORWARD_IPV4;
 use skep_net_testkit::{ANSWER_TIMEOUT, eventually};
 use skep_netdrv::{HostPort, Protocol};
 
@@ -72,9 +73,9 @@ async fn each_namespace_remembers_half_closed_connections_unless_its_owner_objec
     answer(connections)?;
 
     // The same resync reads both sysctls, and a new driver writes all.
-    node.set_sysctls(&[(TIMEOUT, "90"), ("net/ipv4/ip_forward", "0")])?;
+    node.set_sysctls(&[(TIMEOUT, "90"), (FORWARD_IPV4, "0")])?;
     eventually("a repair", || async {
-        ensure!(node.sysctl("net/ipv4/ip_forward")? == "1");
+        ensure!(node.sysctl(FORWARD_IPV4)? == "1");
         Ok(())
     })
     .await?;

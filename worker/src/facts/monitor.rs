@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 use skep_common::timer;
 use skep_engine::Engine;
 use skep_engine::spec::TASK_LABEL;
-use skep_netdrv::PeerProbe;
+use skep_netdrv::{PeerProbe, SilentPeers};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{CertificateFault, FirewallFault, LimitFault, NetworkFault, OverlayFault};
 use skep_runtime::{LimitHit, Resource};
+use tokio::sync::watch;
 
 use super::disk::Disks;
 use super::{Facts, FactsHold, FaultSource};
@@ -36,6 +37,7 @@ pub(crate) struct Monitor {
     engine: Engine,
     connector: Arc<dyn Connector>,
     disks: Disks,
+    silent: watch::Sender<SilentPeers>,
     /// Dropped after the first round: a restart of the daemon must not make a full disk look healthy.
     hold: Option<FactsHold>,
 }
@@ -43,12 +45,25 @@ pub(crate) struct Monitor {
 impl Monitor {
     /// `disk_probe`: see [`crate::Config::disk_probe`].
     pub(crate) fn new(facts: Facts, engine: Engine, connector: Arc<dyn Connector>, disk_probe: PathBuf) -> Self {
-        Self { hold: Some(facts.hold()), facts, engine, connector, disks: Disks::new(disk_probe) }
+        Self {
+            hold: Some(facts.hold()),
+            facts,
+            engine,
+            connector,
+            disks: Disks::new(disk_probe),
+            silent: watch::Sender::default(),
+        }
+    }
+
+    /// The nodes that don't answer over the overlay networks.
+    pub(crate) fn silent_peers(&self) -> watch::Receiver<SilentPeers> {
+        self.silent.subscribe()
     }
 
     /// Runs until it is dropped.
     pub(crate) async fn run(self) {
-        let overlay = watch_overlay(self.facts.clone(), self.engine.network().driver().peer_probe());
+        let overlay =
+            watch_overlay(self.facts.clone(), self.engine.network().driver().peer_probe(), self.silent.clone());
         let (facts, engine) = (self.facts.clone(), self.engine.clone());
         let limits = async {
             loop {
@@ -96,15 +111,26 @@ fn limit_fault(hit: LimitHit) -> Kind {
     })
 }
 
-async fn watch_overlay(facts: Facts, mut probe: PeerProbe) {
+async fn watch_overlay(facts: Facts, mut probe: PeerProbe, silent: watch::Sender<SilentPeers>) {
     loop {
         let started = Instant::now();
         let found = probe.round().await;
-        let fault =
-            OverlayFault { node_ids: found.plain, encrypted_node_ids: found.encrypted, isolated: found.is_isolated };
-        let is_wrong = !fault.node_ids.is_empty() || !fault.encrypted_node_ids.is_empty();
-        facts.set_faults(FaultSource::Overlay, is_wrong.then_some(Kind::Overlay(fault)));
-        pause(started, if found.has_suspects { SUSPECT_INTERVAL } else { INTERVAL }).await;
+        let fault = OverlayFault {
+            node_ids: found.plain.clone(),
+            encrypted_node_ids: found.encrypted.clone(),
+            isolated: found.is_isolated,
+        };
+        facts.set_faults(FaultSource::Overlay, (!found.is_empty()).then_some(Kind::Overlay(fault)));
+        silent.send_if_modified(|known| std::mem::replace(known, found) != *known);
+        if probe.has_suspects() {
+            pause(started, SUSPECT_INTERVAL).await;
+            continue;
+        }
+        // A deployment takes only a few seconds, and should report a blocked path before it ends.
+        tokio::select! {
+            () = pause(started, INTERVAL) => {}
+            () = probe.new_path() => {}
+        }
     }
 }
 

@@ -7,7 +7,7 @@
 mod confinement;
 mod groups;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
@@ -93,6 +93,7 @@ impl ConfigBuilder {
             swarm: Some(self.facts.node_id.to_string()),
             underlay: self.facts.underlay.clone(),
             peer_sources: BTreeMap::new(),
+            listeners: BTreeSet::new(),
             gateway: self.facts.gateway,
             networks: networks.collect(),
             services: self.services.clone(),

@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_net_plan::{Desired, Service};
-use skep_netdrv::probe_machines;
+use skep_net_plan::{Desired, Endpoint, Service};
+use skep_netdrv::{SilentPeers, probe_machines};
 use tokio::sync::watch;
 
 /// Time between two checks without a manager, and with one. With a manager, only nodes that never answered are checked.
@@ -86,6 +86,26 @@ pub(crate) fn leave_out(desired: &mut Desired, lost: &BTreeSet<IpAddr>) {
             endpoint.ready = false;
         }
         *service = Arc::new(reduced);
+    }
+}
+
+/// Marks the tasks that this node can't reach over their networks as not ready. A service without another ready task
+/// keeps them: the probes may be wrong, and a lossy path is better than none.
+pub(crate) fn avoid_silent(desired: &mut Desired, silent: &SilentPeers) {
+    if silent.is_empty() {
+        return;
+    }
+    let networks = &desired.networks;
+    let is_reachable = |endpoint: &Endpoint| {
+        let mut overlays = endpoint.addresses.keys().filter_map(|id| networks.get(id)?.overlay());
+        !overlays.any(|network| silent.contains(&endpoint.node_id, network.encrypted))
+    };
+    for service in desired.services.values_mut() {
+        let ready = service.endpoints.iter().filter(|endpoint| endpoint.ready);
+        let (reachable, unreachable): (Vec<_>, Vec<_>) = ready.partition(|endpoint| is_reachable(endpoint));
+        if !reachable.is_empty() && !unreachable.is_empty() {
+            Arc::make_mut(service).endpoints.iter_mut().for_each(|endpoint| endpoint.ready &= is_reachable(endpoint));
+        }
     }
 }
 

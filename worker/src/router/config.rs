@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use skep_common::labels::{HttpAddress, HttpSettings};
 use skep_engine::HttpEndpoint;
+use skep_netdrv::SilentPeers;
 use skep_proto::id::TaskId;
-use skep_proto::network::shown;
+use skep_proto::network::{is_encrypted, shown};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{self, AcmeChallenge, NetworkAssignment, RouterSettings, ServiceEndpoint, SiteAssignment};
 use skep_router::{
@@ -16,7 +17,13 @@ use skep_router::{
 
 use crate::assignments::Assignments;
 
-pub(super) fn of(assignments: &Assignments, settings: &RouterSettings, ingress: &NetworkAssignment) -> RouterConfig {
+pub(super) fn of(
+    assignments: &Assignments,
+    settings: &RouterSettings,
+    ingress: &NetworkAssignment,
+    silent: &SilentPeers,
+) -> RouterConfig {
+    let avoided = avoided_tasks(assignments, ingress, silent);
     let mut config = RouterConfig {
         generation: assignments.generation,
         trusted_proxies: settings.trusted_proxies.iter().filter_map(|subnet| subnet.parse().ok()).collect(),
@@ -27,6 +34,7 @@ pub(super) fn of(assignments: &Assignments, settings: &RouterSettings, ingress: 
     for kind in assignments.kinds() {
         match kind {
             Kind::Site(site) => sites.push(site),
+            Kind::Endpoint(endpoint) if avoided.contains(endpoint.task_id.as_str()) => {}
             Kind::Endpoint(endpoint) => {
                 let Some(HttpEndpoint { address, other_ports, has_tls }) = ready_at(endpoint, ingress) else {
                     continue;
@@ -66,6 +74,29 @@ pub(super) fn of(assignments: &Assignments, settings: &RouterSettings, ingress: 
         }
     }
     config
+}
+
+/// The tasks on silent nodes whose services have a regular task elsewhere. A canary is no substitute: it gets only
+/// requests that a regular task can repeat.
+fn avoided_tasks<'a>(
+    assignments: &'a Assignments,
+    ingress: &NetworkAssignment,
+    silent: &SilentPeers,
+) -> BTreeSet<&'a str> {
+    if silent.is_empty() {
+        return BTreeSet::new();
+    }
+    let ready = assignments.kinds().filter_map(|kind| match kind {
+        Kind::Endpoint(endpoint) if ready_at(endpoint, ingress).is_some() => Some(endpoint),
+        _ => None,
+    });
+    let encrypted = is_encrypted(&ingress.driver_options);
+    let (unreachable, reachable): (Vec<_>, Vec<_>) =
+        ready.partition(|endpoint| silent.contains(&endpoint.node_id, encrypted));
+    let regular = reachable.into_iter().filter(|endpoint| traffic_state(endpoint).is_none());
+    let served: BTreeSet<&String> = regular.map(|endpoint| &endpoint.service_id).collect();
+    let avoided = unreachable.into_iter().filter(|endpoint| served.contains(&endpoint.service_id));
+    avoided.map(|endpoint| endpoint.task_id.as_str()).collect()
 }
 
 pub(super) fn ingress(assignments: &Assignments) -> Option<&NetworkAssignment> {

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use skep_engine::Engine;
+use skep_netdrv::SilentPeers;
 use skep_proto::id::{OwnedNodeId, is_id};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{PortConfig, RequestFault, RouterFault, node_fault};
@@ -34,6 +35,8 @@ pub(crate) struct RouterLoop {
     pub(crate) engine: Engine,
     pub(crate) facts: Facts,
     pub(crate) assigned: watch::Receiver<Arc<Assignments>>,
+    /// The nodes that don't answer over the overlay networks.
+    pub(crate) silent: watch::Receiver<SilentPeers>,
     /// The acknowledged generation.
     pub(crate) applied: watch::Sender<u64>,
     /// Whether the router should serve, and does not.
@@ -53,20 +56,23 @@ impl RouterLoop {
 
     async fn configure(&self, wanted: &watch::Sender<Wanted>) {
         let (mut assigned, mut kernel) = (self.assigned.clone(), self.engine.network().driver().status());
+        let mut silent = self.silent.clone();
         loop {
             kernel.borrow_and_update();
             let current = Arc::clone(&assigned.borrow_and_update());
-            let next = self.wanted(&current);
+            let silent_peers = silent.borrow_and_update().clone();
+            let next = self.wanted(&current, &silent_peers);
             let is_waiting = next == Wanted::Unknown;
             wanted.send_replace(next);
             tokio::select! {
                 changed = assigned.changed() => if changed.is_err() { return },
+                changed = silent.changed() => if changed.is_err() { return },
                 changed = kernel.changed(), if is_waiting => if changed.is_err() { return },
             }
         }
     }
 
-    fn wanted(&self, assignments: &Assignments) -> Wanted {
+    fn wanted(&self, assignments: &Assignments, silent: &SilentPeers) -> Wanted {
         // Stored assignments have all routes or none. A router of the earlier daemon may know more.
         if !assignments.is_confirmed() && !assignments.has_sites() {
             return Wanted::Unknown;
@@ -78,7 +84,7 @@ impl RouterLoop {
         };
         match self.engine.network().driver().balancer(&ingress.id) {
             Some(namespace) => {
-                Wanted::Running { config: Arc::new(config::of(assignments, settings, ingress)), namespace }
+                Wanted::Running { config: Arc::new(config::of(assignments, settings, ingress, silent)), namespace }
             }
             None => Wanted::Unknown,
         }

@@ -13,7 +13,7 @@ use skep_model::stack::{StackDetails, StackProgress};
 
 use crate::ui::bars::Bars;
 use crate::ui::progress::display::{Display, Status};
-use crate::ui::progress::{NotCompleted, Outcome, ProgressOutput, RECONNECT_TIMEOUT};
+use crate::ui::progress::{NotCompleted, Outcome, ProgressOutput, RECONNECT_TIMEOUT, warn_about_overlay};
 use crate::ui::style::Tone;
 use crate::ui::{changes, failure, output};
 
@@ -72,8 +72,9 @@ pub(super) fn with_problems(stack: &str, state: &str, problems: &[String]) -> an
     Hinted::new(message, format!("\"skep status {stack}\" shows the current state")).into()
 }
 
-/// Prints the addresses of a healthy stack. The result stands, also if the node does not tell them.
+/// Prints the addresses of a healthy stack, and the nodes that can't reach each other. The result stands, also if the node does not tell them.
 pub(super) async fn print_urls(client: &Client, stack: &str) -> Result<()> {
+    warn_about_overlay(client).await;
     client.stacks().get(stack).await.unwrap_or_default().urls.iter().try_for_each(output::line)
 }
 

@@ -12,6 +12,7 @@ use skep_client::Client;
 use skep_client::services::ServiceSpecExt;
 use skep_common::Hinted;
 use skep_common::labels::TIME_ZONE;
+use skep_model::conditions::{Condition, ConditionKind};
 use skep_model::docker::ServiceUpdateStatusStateEnum as UpdateState;
 use skep_model::service::{Progress, Service};
 
@@ -26,6 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The most services that are polled at the same time: as many bars as fit on a terminal.
 const PARALLEL_WAITS: usize = 20;
+
+/// The most broken paths that a deployment names. `skep status` has all of them.
+const MAX_OVERLAY_WARNINGS: usize = 3;
 
 /// How long the node may be unreachable, for example while its daemon restarts.
 pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -95,6 +99,9 @@ pub(crate) async fn wait(
         _ = tokio::signal::ctrl_c() => Err(Interrupted(changed.id.clone()).into()),
     };
     let printed = print(&bars, display.end(result.is_ok()));
+    if result.is_ok() {
+        warn_about_overlay(client).await;
+    }
     result.and(printed)
 }
 
@@ -129,6 +136,16 @@ async fn converge(
 ) -> Result<()> {
     let service = client.services().get(&changed.id).await?;
     Wait::new(client, service, operation, bars, display).run(changed.revision).await
+}
+
+/// Names the nodes that can't reach each other: the new tasks run, but some of their traffic does not arrive. The result
+/// of the deployment stands, also if the node does not tell its conditions.
+pub(crate) async fn warn_about_overlay(client: &Client) {
+    let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
+    let faults = conditions.into_iter().filter(|condition| condition.kind == ConditionKind::OverlayDown);
+    for Condition { message, hint, .. } in faults.take(MAX_OVERLAY_WARNINGS) {
+        output::warning(&Hinted::new(message, hint).to_string());
+    }
 }
 
 /// Prints lines that stay above the bars.

@@ -115,6 +115,7 @@ fn expression_name(expr: &Expr) -> &'static str {
         Expr::FibType { .. } | Expr::FibLink { .. } => "fib",
         Expr::Jhash { .. } => "hash",
         Expr::IptablesTcpPort(_) => "match",
+        Expr::Notrack => "notrack",
         Expr::Counter => "counter",
         Expr::Reject(_) => "reject",
     }
@@ -196,7 +197,7 @@ fn write_expression(w: &mut Writer, expr: &Expr) {
             w.be32(3, *kind as u32);
             w.be32(4, *offset);
         }
-        Expr::Masquerade => {}
+        Expr::Masquerade | Expr::Notrack => {}
         Expr::Jhash { from, len, to, modulus, seed, offset } => {
             w.be32(1, register(*from));
             w.be32(2, register(*to));

@@ -12,12 +12,10 @@ use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, Ty
 use super::{Topology, bridge, ipv6_on, ports, senders, set_element, substitute};
 use crate::desired::{NodePort, Protocol, Sandbox, addresses};
 use crate::namespace::{FdbKey, Link, LinkKind, NamespaceId, NamespaceState, PeerEnd, PortFlags};
-use crate::nft::rules::host::{self as rules, BOUND_PORTS, HOST_PORTS, OPEN_PORTS, PEERS, PUBLISHED_PORTS};
+use crate::nft::rules::host::{self as rules, BOUND_PORTS, HOST_PORTS, LISTENERS, OPEN_PORTS, PEERS, PUBLISHED_PORTS};
+use crate::nft::rules::source_routing;
 use crate::nft::{key, table_id};
-
-/// Sysctls that enable forwarding.
-const FORWARD_IPV4: &str = "net/ipv4/ip_forward";
-const FORWARD_IPV6: &str = "net/ipv6/conf/all/forwarding";
+use crate::sysctl::{FORWARD_IPV4, FORWARD_IPV6};
 
 /// The node's namespace without containers.
 pub(super) fn namespace(topology: &Topology) -> NamespaceState {
@@ -30,6 +28,7 @@ pub(super) fn namespace(topology: &Topology) -> NamespaceState {
         ingress_links(topology, &mut namespace);
     }
     topology.bridges.values().for_each(|network| bridge::add_bridge(topology, &mut namespace, network));
+    own_links(topology).iter().for_each(|link| accept_restored_sources(topology, &mut namespace, link));
     let with_ipv6 = topology.has_ipv6() || (topology.member && topology.underlay.address.is_ipv6());
     for family in [Family::Ip].into_iter().chain(with_ipv6.then_some(Family::Ip6)) {
         namespace.tables.insert(table_id(family), table(topology, family));
@@ -42,6 +41,41 @@ pub(super) fn namespace(topology: &Topology) -> NamespaceState {
         namespace.tables.insert(table_id(Family::Bridge), frames);
     }
     namespace
+}
+
+/// The links that Skep has created for the packets of containers and balancers.
+fn own_links(topology: &Topology) -> Vec<String> {
+    let own_bridges = topology.bridges.values().filter(|network| network.link.is_ours());
+    let mut links: Vec<String> = own_bridges.map(|network| bridge::link_name(topology, network)).collect();
+    if topology.member {
+        links.push(topology.config.gateway_bridge.clone());
+        links.extend(topology.ingress.iter().map(|(id, _)| topology.config.ingress_link(id)));
+    }
+    links
+}
+
+/// Lets a link pass the replies to which [`source_routing`] has given an address of the node.
+fn accept_restored_sources(topology: &Topology, namespace: &mut NamespaceState, link: &str) {
+    let mut set =
+        |name: &str, value: &str| namespace.sysctls.insert(format!("net/ipv4/conf/{link}/{name}"), value.into());
+    if topology.routes_by_source {
+        set("accept_local", "1");
+        // Loose mode. It wins over a strict one for all links.
+        set("rp_filter", "2");
+    } else {
+        set("accept_local", "0");
+    }
+}
+
+/// The chains of the IPv4 table that make replies follow the node's policy rules.
+fn route_replies_by_source(topology: &Topology, chains: &mut Chains) {
+    let links = own_links(topology);
+    let forged = links.iter().map(|link| source_routing::drop_forged_source(link));
+    let restored = links.iter().map(|link| source_routing::restore_source(link));
+    // After connection tracking, and before address translation.
+    let chain = |hook, rules| Chain::base(ChainType::Filter, hook, -150, rules);
+    chains.insert("replies", chain(Hook::Prerouting, forged.chain(restored).collect()));
+    chains.insert("reply-errors", chain(Hook::Output, vec![source_routing::error_to_container()]));
 }
 
 /// Separates containers on the gateway bridge where ports can't be isolated (see `Facts::bridged`). The priority is
@@ -206,7 +240,14 @@ pub(super) fn update_open_port(
     set_element(namespace, Family::of(address), OPEN_PORTS, key, open.then_some(Value::None));
 }
 
-/// Adds or removes a node whose datagrams may be fragmented.
+/// Adds or removes a program that keeps the traffic to its loopback address although the port is published.
+pub(super) fn update_listener(namespace: &mut NamespaceState, listener: NodePort, exists: bool) {
+    let NodePort { address: Some(address), protocol, port } = listener else { return };
+    let key = key::addr_proto_port(address, protocol, port);
+    set_element(namespace, Family::of(address), LISTENERS, key, exists.then_some(Value::None));
+}
+
+/// Adds or removes a node whose datagrams may be fragmented, and whose VXLAN packets are not tracked.
 pub(super) fn update_peer(namespace: &mut NamespaceState, address: IpAddr, known: bool) {
     set_element(namespace, Family::of(address), PEERS, key::addr(address), known.then_some(Value::None));
 }
@@ -284,8 +325,9 @@ impl MemberRules {
 }
 
 /// Keeps the forwarding for containers from making the node a router between its other links.
-fn no_routing_between_others(topology: &Topology) -> Vec<Rule> {
-    if topology.router {
+fn no_routing_between_others(topology: &Topology, family: Family) -> Vec<Rule> {
+    let skep_enables_forwarding = family == Family::Ip || topology.has_ipv6();
+    if topology.router || !skep_enables_forwarding {
         return Vec::new();
     }
     let others = rules::drop_between_others(&topology.config.ingress_link_prefix(), &topology.config.gateway_bridge);
@@ -301,13 +343,16 @@ fn table(topology: &Topology, family: Family) -> Table {
     let forward = bridge::forward(topology, family)
         .into_iter()
         .chain(forward)
-        .chain(no_routing_between_others(topology))
+        .chain(no_routing_between_others(topology, family))
         .collect();
     let bridges = topology.bridges.values().map(|network| bridge::link_name(topology, network));
     let guarded = links.into_iter().chain(bridges).filter(|_| family == Family::Ip);
     let fragments = topology.member && family == Family::Ip && topology.underlay.address.is_ipv4();
     let fragments = fragments.then(|| rules::allow_fragments(topology.underlay.port));
-    let guard = guarded.map(|link| rules::drop_loopback(&link)).chain(fragments).collect();
+    let vxlan_port =
+        (topology.member && Family::of(topology.underlay.address) == family).then_some(topology.underlay.port);
+    let untracked = vxlan_port.map(|port| rules::untrack_received_vxlan(family, port));
+    let guard = guarded.map(|link| rules::drop_loopback(&link)).chain(fragments).chain(untracked).collect();
     let address = Type::address(family);
 
     let accept = |own| vec![rules::published_ports(family), rules::bound_ports(family, own), rules::host_ports(family)];
@@ -319,13 +364,15 @@ fn table(topology: &Topology, family: Family) -> Table {
         rules::only_from(*protocol, *port, &from)
     });
     let from_outside = refuse.chain(accept(false)).collect();
-    let own = (family == Family::Ip6).then(rules::keep_loopback).into_iter().chain(accept(true)).collect();
+    let untranslated = if family == Family::Ip6 { rules::keep_loopback() } else { rules::keep_listeners(family) };
+    let own = [untranslated].into_iter().chain(accept(true)).collect();
     let open_ports = Set::keys(&[address, Type::Proto, Type::Port]);
     let open_ports = bridge::has_open_ports(topology).then(|| (OPEN_PORTS.into(), open_ports));
     let sets = [
         (PUBLISHED_PORTS.into(), Set::map(&[Type::Proto, Type::Port], &[address])),
         (HOST_PORTS.into(), Set::map(&[Type::Proto, Type::Port], &[address, Type::Port])),
         (BOUND_PORTS.into(), Set::map(&[address, Type::Proto, Type::Port], &[address, Type::Port])),
+        (LISTENERS.into(), Set::keys(&[address, Type::Proto, Type::Port])),
         (PEERS.into(), Set::keys(&[address])),
         senders::set(family),
     ];
@@ -341,8 +388,15 @@ fn table(topology: &Topology, family: Family) -> Table {
             ("post", Chain::base(ChainType::Nat, Hook::Postrouting, 100, post)),
         ]),
     };
+    if let Some(port) = vxlan_port {
+        let untracked = vec![rules::untrack_sent_vxlan(family, port)];
+        table.chains.insert("untracked", Chain::base(ChainType::Filter, Hook::Output, -300, untracked));
+    }
     if family == Family::Ip {
         substitute::in_node(topology, &mut table.chains);
+        if topology.routes_by_source {
+            route_replies_by_source(topology, &mut table.chains);
+        }
     }
     table
 }

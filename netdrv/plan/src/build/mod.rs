@@ -219,8 +219,11 @@ pub struct Facts {
     /// port, or back through the same port. Isolated ports prevent that, so rules separate the containers instead, and
     /// ports have hairpin mode.
     pub bridged: bool,
-    /// The node was a router before Skep enabled forwarding. It continues to forward packets between other links.
+    /// The administrator or another program has set `net.ipv4.ip_forward`, so the node also forwards packets between
+    /// links that are not Skep's.
     pub router: bool,
+    /// A policy rule of the node selects a routing table by the IPv4 source address.
+    pub routes_by_source: bool,
     /// MTU for containers on networks where the path between two nodes has a smaller MTU than the underlay, by network
     /// id.
     pub limits: BTreeMap<String, u32>,
@@ -287,6 +290,8 @@ struct Topology {
     bridged: bool,
     /// See [`Facts::router`].
     router: bool,
+    /// See [`Facts::routes_by_source`].
+    routes_by_source: bool,
     /// See [`Facts::limits`]; includes the limits that other nodes reported.
     limits: BTreeMap<String, u32>,
     /// Whether the node is in a swarm. Only then it has a gateway bridge.
@@ -337,6 +342,7 @@ impl Topology {
             behind_nat: facts.behind_nat,
             bridged: facts.bridged,
             router: facts.router,
+            routes_by_source: facts.routes_by_source,
             limits: overlays().filter_map(limit).collect(),
             ingress: ingress.map(|(index, overlay)| (overlay.id.clone(), link(index))).collect(),
             sources: desired.sources.clone(),

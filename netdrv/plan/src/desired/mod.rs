@@ -49,6 +49,8 @@ pub struct Desired {
     pub bound_ports: BTreeMap<String, Vec<BoundPort>>,
     /// IPv6 addresses of this node at which a proxy accepts TCP connections, each with the address that it connects to.
     pub proxies: BTreeMap<SocketAddr, SocketAddr>,
+    /// Programs of the node that listen on a loopback address at a published port. They keep the traffic to that address.
+    pub listeners: BTreeSet<NodePort>,
     /// Allowed source addresses of requests to published ports.
     pub sources: Sources,
     /// Which containers may connect to the containers of this node, by sandbox id. Without an entry, all may.
@@ -137,6 +139,7 @@ impl Default for Desired {
             attachments: BTreeMap::new(),
             bound_ports: BTreeMap::new(),
             proxies: BTreeMap::new(),
+            listeners: BTreeSet::new(),
             sources: Sources::new(),
             callers: BTreeMap::new(),
             router: None,

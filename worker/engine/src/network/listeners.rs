@@ -145,10 +145,29 @@ fn ipv4_of(address: &str) -> Option<Ipv4Addr> {
 /// Returns a message for each port that has a listener: `port 80/tcp is in use on this node by nginx (pid 12)`. Reads
 /// files: not for async threads.
 pub fn taken(ports: impl IntoIterator<Item = NodePort>) -> Vec<String> {
-    let said = |((protocol, port), holder)| {
-        format!("port {port}/{} is in use on this node by {holder}", Protocol::name(protocol))
-    };
-    owners_at(ports).into_iter().map(said).collect()
+    owners_at(ports).into_iter().map(in_use).collect()
+}
+
+/// Like [`taken`], for ports of the routing mesh: a listener [`on_loopback`] keeps its traffic, and does not count.
+pub fn displaced(ports: impl IntoIterator<Item = NodePort>) -> Vec<String> {
+    owners(ports).into_iter().map(in_use).collect()
+}
+
+fn in_use(((protocol, port), holder): ((Protocol, u16), String)) -> String {
+    format!("port {port}/{} is in use on this node by {holder}", protocol.name())
+}
+
+/// The listeners that have one of these ports on a loopback address only, such as a DNS stub resolver. Reads files: not
+/// for async threads.
+pub fn on_loopback(ports: &BTreeSet<NodePort>) -> BTreeSet<NodePort> {
+    let mut found = BTreeSet::new();
+    for ((protocol, port), sockets) in Listeners::read().0 {
+        let addresses = sockets.into_iter().map(|(address, _)| address).filter(Ipv4Addr::is_loopback);
+        if ports.contains(&NodePort { address: None, protocol, port }) {
+            found.extend(addresses.map(|address| NodePort { address: Some(address.into()), protocol, port }));
+        }
+    }
+    found
 }
 
 /// All ports that are listened on. Reads files: not for async threads.

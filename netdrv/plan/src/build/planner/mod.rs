@@ -177,6 +177,10 @@ impl State {
         self.write_networks();
         self.write_sandboxes(changed_sandboxes);
         self.write_host();
+        for listener in last.listeners.symmetric_difference(&desired.listeners) {
+            let exists = desired.listeners.contains(listener);
+            self.edit(&NamespaceId::Host, |host| host::update_listener(host, *listener, exists));
+        }
         self.write_peers();
         self.write_confinement(desired, facts);
         if last.router != desired.router {

@@ -23,8 +23,8 @@ pub(crate) const OPEN_PORTS: &str = "openports";
 pub(crate) const PEERS: &str = "peers";
 /// Name of the set `node's address . VNI`: which node may send into which network.
 pub(crate) const SENDERS: &str = "senders";
-/// Prefix of the tag of [`drop_between_others`].
-pub(crate) const DROP_BETWEEN_OTHERS: &str = "drop-between-others";
+/// Name of the set `loopback address . proto . port` at which programs of the node listen.
+pub(crate) const LISTENERS: &str = "listeners";
 
 const LOOPBACK: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
 
@@ -56,6 +56,13 @@ pub(crate) fn bound_ports(family: Family, own: bool) -> Rule {
 /// "connection refused".
 pub(crate) fn keep_loopback() -> Rule {
     Rule::tagged("keep-loopback").destination_in(IpAddr::from(Ipv6Addr::LOCALHOST).into()).verdict(Verdict::Accept)
+}
+
+/// `destination . proto . port` in set `listeners`: no translation.
+pub(crate) fn keep_listeners(family: Family) -> Rule {
+    load_destination_proto_port(Rule::tagged("keep-listeners"), family)
+        .in_set(LISTENERS, Reg(0))
+        .verdict(Verdict::Accept)
 }
 
 /// To `port` of a local address, with a source address that is in none of the ranges `from`: drop.
@@ -176,7 +183,7 @@ pub(crate) fn accept_bridges(incoming: bool) -> Rule {
 
 /// Between two links that are not the gateway `bridge` and whose names do not start with `prefix`: drop.
 pub(crate) fn drop_between_others(prefix: &str, bridge: &str) -> Rule {
-    let mut rule = Rule::tagged(format!("{DROP_BETWEEN_OTHERS} {prefix} {bridge}"));
+    let mut rule = Rule::tagged(format!("drop-between-others {prefix} {bridge}"));
     for link in [Meta::IifName, Meta::OifName] {
         rule = rule.meta(link, CmpOp::Ne, prefix.as_bytes()).meta(link, CmpOp::Ne, &link_name(bridge));
     }
@@ -219,6 +226,19 @@ pub(crate) fn vxlan_from_strangers(family: Family, port: u16) -> Rule {
         .expr(vni)
         .not_in_set(SENDERS, Reg(0))
         .verdict(Verdict::Drop)
+}
+
+/// UDP from another node to the VXLAN `port` of this one: no connection tracking. Each flow of containers has another
+/// source port, and would take an entry of the node's table that no reply ever matches.
+pub(crate) fn untrack_received_vxlan(family: Family, port: u16) -> Rule {
+    let vxlan = udp_to(Rule::tagged(format!("untrack-received-vxlan {port}")), port);
+    vxlan.load_source(family, Reg(0)).in_set(PEERS, Reg(0)).to_local_address().expr(Expr::Notrack)
+}
+
+/// UDP to the VXLAN `port` of another node: no connection tracking.
+pub(crate) fn untrack_sent_vxlan(family: Family, port: u16) -> Rule {
+    let vxlan = udp_to(Rule::tagged(format!("untrack-sent-vxlan {port}")), port);
+    vxlan.load_destination(family, Reg(0)).in_set(PEERS, Reg(0)).expr(Expr::Notrack)
 }
 
 /// Loads the key `destination . proto . port`.

@@ -13,6 +13,7 @@ pub(crate) mod neighbours;
 pub(crate) mod ports;
 pub(crate) mod router;
 pub(crate) mod sandbox;
+pub(crate) mod source_routing;
 pub(crate) mod substitute;
 
 use skep_nftables::{Family, Reg, Rule};

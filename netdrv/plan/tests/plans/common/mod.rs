@@ -125,6 +125,7 @@ pub fn facts(desired: &Desired, slots: &Slots) -> Facts {
         behind_nat: false,
         bridged: false,
         router: false,
+        routes_by_source: false,
         limits: BTreeMap::new(),
     }
 }

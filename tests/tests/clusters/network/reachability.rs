@@ -1,0 +1,83 @@
+//! Traffic goes only where it arrives: blocked overlays, and a tunnel whose process fails.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, ensure};
+use skep_lab::Stage;
+use skep_lab::layout::OUTSIDE;
+use skep_tests::status::require_healthy;
+use skep_tests::{Cluster, REQUEST_TIMEOUT, artifact, eventually};
+
+use super::addresses::{all_paths_work, deploy, skep};
+use super::hosts::sh;
+
+/// The tasks that answer many requests in a row. Fails if one request fails.
+fn answering(ask: impl Fn() -> Result<String>) -> Result<BTreeSet<String>> {
+    (0..12).map(|_| ask()).collect()
+}
+
+#[test]
+fn balancers_and_routers_skip_the_tasks_that_they_do_not_reach() -> Result<()> {
+    let cluster = Cluster::up("blocked", 2, 1)?;
+    let lab = &cluster.lab;
+    lab.block_overlay(&["n2".to_owned()])?;
+    let labels = "--label skep.http=shop.test --label skep.http.tls=false --label skep.http.port=80";
+    // Longer than the probes need also on a busy machine.
+    let create =
+        format!("skep service create --name web --mode global --update-monitor 10s -p 8080:80 {labels} whoami");
+    let printed = sh(&cluster, "n1", &format!("{create} 2>&1"))?;
+    ensure!(printed.contains("WARNING") && printed.contains("4789/udp"), "{printed}");
+    let through_mesh = |node| Ok(lab.ask(OUTSIDE, cluster.published_address(node)?, REQUEST_TIMEOUT / 3)?.hostname);
+    let through_router = |node| {
+        // Shorter than the time after which a router tries another task.
+        let curl = format!("curl -sf --noproxy '*' --max-time 0.9 -H Host:shop.test http://{}/", lab.address(node)?);
+        Ok(sh(&cluster, OUTSIDE, &curl)?.lines().next().context("no answer")?.to_owned())
+    };
+    let each_node_has_tasks = |count: usize| {
+        for node in ["n1", "n2"] {
+            for tasks in [answering(|| through_mesh(node))?, answering(|| through_router(node))?] {
+                ensure!(tasks.len() == count, "{tasks:?} answer through {node}");
+            }
+        }
+        Ok(())
+    };
+    eventually("only answers of the own task", || each_node_has_tasks(1))?;
+    lab.heal()?;
+    eventually("answers of both tasks", || each_node_has_tasks(2))?;
+    eventually("a healthy status", || require_healthy(lab, "n1"))?;
+    cluster.down()
+}
+
+#[test]
+fn the_process_of_the_tunnel_is_replaced_when_it_is_killed_frozen_or_outdated() -> Result<()> {
+    let mut cluster = Cluster::staged("tunnel", 2, 1, Stage::Swarm)?;
+    deploy(&cluster)?;
+    all_paths_work(&cluster, &[])?;
+    let process = |cluster: &Cluster| anyhow::Ok(sh(cluster, "n2", "pgrep -f '^skep tunnel'")?.trim().to_owned());
+    let is_replaced = |cluster: &Cluster, old: &str| {
+        eventually("another process", || {
+            let now: String = process(cluster)?;
+            ensure!(now.lines().count() == 1 && now != old, "{now:?} run");
+            Ok(())
+        })?;
+        all_paths_work(cluster, &[])
+    };
+    for signal in ["KILL", "STOP"] {
+        let old = process(&cluster)?;
+        sh(&cluster, "n2", &format!("kill -{signal} {old}"))?;
+        is_replaced(&cluster, &old).with_context(|| format!("after SIG{signal}"))?;
+    }
+
+    let old = process(&cluster)?;
+    cluster.lab.restart_daemon("n2")?;
+    skep(&cluster, "n1", "service update --force --quiet --update-monitor 1s sealed")?;
+    ensure!(process(&cluster)? == old, "a restart of the daemon has replaced the process");
+
+    let directory = tempfile::tempdir()?;
+    let copy = directory.path().join("skep");
+    std::fs::copy(artifact("skep")?, &copy)?;
+    cluster.lab.set_binary("n2", &copy)?;
+    cluster.lab.restart_daemon("n2")?;
+    is_replaced(&cluster, &old).context("after an upgrade")?;
+    cluster.down()
+}
