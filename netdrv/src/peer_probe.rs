@@ -52,6 +52,8 @@ pub struct SilentPeers {
     pub encrypted: Vec<String>,
     /// Whether several nodes are silent on one of these two paths, and none answers there.
     pub is_isolated: bool,
+    /// The same, also with a single silent node. Then the fault may be that node's.
+    pub is_cut_off: bool,
 }
 
 impl SilentPeers {
@@ -223,8 +225,9 @@ impl PeerPaths {
         let start = self.next.checked_rem(self.targets.len()).unwrap_or(0);
         self.next = start + PATHS_PER_ROUND;
         let in_turn = self.targets.iter().cycle().skip(start).take(PATHS_PER_ROUND.min(self.targets.len()));
+        let new = self.unconfirmed.iter().filter_map(|path| self.targets.get_key_value(path)).take(PATHS_PER_ROUND);
         let suspects = self.suspects.keys().filter_map(|path| self.targets.get_key_value(path));
-        in_turn.chain(suspects).map(|(path, target)| (path.clone(), target.clone())).collect()
+        in_turn.chain(new).chain(suspects).map(|(path, target)| (path.clone(), target.clone())).collect()
     }
 
     fn record(&mut self, path: PeerPath, has_answered: bool) {
@@ -254,8 +257,12 @@ impl PeerPaths {
         });
         let is_isolated =
             nodes.iter().zip(self.unanswered_rounds).any(|(silent, rounds)| silent.len() > 1 && rounds >= SILENT_AFTER);
+        let is_cut_off = nodes
+            .iter()
+            .zip(self.unanswered_rounds)
+            .any(|(silent, rounds)| !silent.is_empty() && rounds >= SILENT_AFTER);
         let [plain, encrypted] = nodes;
-        SilentPeers { plain, encrypted, is_isolated }
+        SilentPeers { plain, encrypted, is_isolated, is_cut_off }
     }
 }
 
@@ -275,7 +282,7 @@ mod tests {
         let mut probed = BTreeSet::new();
         for _ in 0..count {
             let due = paths.take_due();
-            assert!(due.len() <= PATHS_PER_ROUND + MAX_SUSPECTS);
+            assert!(due.len() <= 2 * PATHS_PER_ROUND + MAX_SUSPECTS);
             for path in due.into_keys() {
                 paths.record(path.clone(), answers(&path.node_id));
                 probed.insert(path);

@@ -35,6 +35,11 @@ impl Voter {
         self.promise.lock().wait_of(self.node_id.as_str(), Fence::now())
     }
 
+    /// Whether this node has got its own last vote, also from the previous daemon.
+    pub(crate) fn has_voted_for_itself(&self) -> bool {
+        self.promise.lock().node() == self.node_id.as_str()
+    }
+
     /// Answers a request. `Ok(false)`: another node may have the lease.
     pub(crate) fn vote(
         &self,

@@ -266,7 +266,7 @@ impl Worker {
             fails: Arc::default(),
         };
         let (others, lost) = (watch::Sender::default(), watch::Sender::default());
-        floating::start(Arc::clone(&worker.0), config.floating_hook, Arc::clone(&router.fails));
+        floating::start(Arc::clone(&worker.0), config.floating_hook, Arc::clone(&router.fails), monitor.silent_peers());
         let nodes = reachability::watch(worker.0.link.connected.subscribe(), others.subscribe(), lost.clone());
         let (peers, sources) = (watch::Sender::default(), worker.0.peer_sources.subscribe());
         let introduce = introductions::introduce(

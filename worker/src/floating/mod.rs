@@ -1,5 +1,8 @@
 //! Takes the floating IP of the swarm, and keeps it while this node's router is healthy and a majority of the voters
 //! agrees. No manager takes part: they only choose the voters. [`skep_net_plan::lease`] has the rules.
+//!
+//! A node that is drained or cut off from the overlay networks is a *last resort*: it gives the address up once, and asks
+//! for it later than the others. So the address stays available if no other node can take it.
 
 mod hook;
 mod votes;
@@ -11,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use skep_net_plan::lease::{VOTE_TIMEOUT, lifetime_seconds};
+use skep_netdrv::SilentPeers;
 use skep_netdrv::floating::{FloatingError, FloatingLink};
 use skep_proto::v1::{FloatingIp, FloatingReport};
 use skep_runtime::Fence;
@@ -30,6 +34,8 @@ use votes::{Tally, Votes};
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Candidates wait for a random part of this time, so that they seldom split the votes.
 const JITTER: Duration = Duration::from_millis(200);
+/// How much earlier than a last resort the other nodes may ask: enough for their next step and one split vote.
+const HEAD_START: Duration = Duration::from_millis(1500);
 /// How long the router may fail to answer. That is enough for its restart.
 const ROUTER_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long systemd may take to tell its state. The last renewal waits for that.
@@ -40,11 +46,23 @@ const ANNOUNCEMENTS: u64 = 10;
 const HOOK_PAUSE: Duration = Duration::from_secs(30);
 
 /// Starts the task that takes and renews the address.
-pub(crate) fn start(worker: Arc<WorkerState>, hook: Option<PathBuf>, router_fails: Arc<AtomicBool>) {
+pub(crate) fn start(
+    worker: Arc<WorkerState>,
+    hook: Option<PathBuf>,
+    router_fails: Arc<AtomicBool>,
+    silent: watch::Receiver<SilentPeers>,
+) {
     let (stop, task) = (worker.floating.stop.clone(), worker.floating.task.clone());
     task.spawn(Box::pin(async move {
         let candidacy = watch::Sender::new(false);
-        let holder = Candidate { votes: Votes::new(Arc::clone(&worker)), worker: &worker, hook, claim: None };
+        let holder = Candidate {
+            votes: Votes::new(Arc::clone(&worker)),
+            worker: &worker,
+            hook,
+            silent,
+            claim: None,
+            has_given_head_start: false,
+        };
         let deadline = async {
             stop.cancelled().await;
             sleep(INTERVAL).await;
@@ -97,7 +115,10 @@ struct Candidate<'a> {
     worker: &'a WorkerState,
     votes: Votes,
     hook: Option<PathBuf>,
+    silent: watch::Receiver<SilentPeers>,
     claim: Option<AddressClaim>,
+    /// Whether it has waited for the other nodes since one of them last had the address.
+    has_given_head_start: bool,
 }
 
 /// An address for which this node has asked the voters.
@@ -107,6 +128,8 @@ struct AddressClaim {
     renewals: u64,
     expires: Instant,
     hook: Option<HookRun>,
+    /// Whether this node was a last resort at the last step.
+    as_last_resort: bool,
 }
 
 impl Candidate<'_> {
@@ -144,9 +167,16 @@ impl Candidate<'_> {
         };
         let (started, wait) = (Instant::now(), self.worker.voter.own_wait());
         if self.claim.is_none() && !wait.is_zero() {
+            self.has_given_head_start = false;
             return Some(started + wait.min(INTERVAL) + JITTER.mul_f32(rand::random()));
         }
         let has_successor = floating.voters.iter().filter(|voter| voter.may_hold).count() > 1;
+        if has_successor && self.must_step_back() {
+            self.give_up(&floating).await;
+            self.report(None);
+            self.has_given_head_start = true;
+            return Some(started + HEAD_START);
+        }
         let hook_error = self.hook_run().filter(|hook| hook.takeover_has_failed()).and_then(HookRun::error);
         if let Some(error) = hook_error.filter(|_| has_successor) {
             self.give_up(&floating).await;
@@ -162,13 +192,36 @@ impl Candidate<'_> {
         Some(started + pause)
     }
 
+    fn is_last_resort(&self) -> bool {
+        self.worker.assigned.borrow().node().is_some_and(|node| node.drained) || self.silent.borrow().is_cut_off
+    }
+
+    /// Whether the other nodes should get a head start now.
+    fn must_step_back(&mut self) -> bool {
+        let is_last_resort = self.is_last_resort();
+        let has_stepped_back = match &mut self.claim {
+            Some(claim) => std::mem::replace(&mut claim.as_last_resort, is_last_resort),
+            // After a restart of the daemon, the address expires unless it is renewed at once.
+            None => self.has_given_head_start || self.worker.voter.has_voted_for_itself(),
+        };
+        is_last_resort && !has_stepped_back
+    }
+
     /// Takes or renews the lease and the address. Returns whether this node may keep the address.
     async fn renew(&mut self, floating: &FloatingIp, address: Ipv4Addr) -> Result<bool, FloatingError> {
+        let as_last_resort = self.is_last_resort();
         let claim = match &mut self.claim {
             Some(claim) => claim,
             None => {
                 let link = FloatingLink::find(address, self.hook.is_some()).await?;
-                self.claim.insert(AddressClaim { address, link, renewals: 0, expires: Instant::now(), hook: None })
+                self.claim.insert(AddressClaim {
+                    address,
+                    link,
+                    renewals: 0,
+                    expires: Instant::now(),
+                    hook: None,
+                    as_last_resort,
+                })
             }
         };
         claim.link.check_carrier().await?;

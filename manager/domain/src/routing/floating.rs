@@ -10,7 +10,6 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{Action, Availability, FloatingIp, FloatingReport, FloatingVoter, Node, NodeState, Routing};
 use skep_state::State;
 
@@ -86,7 +85,6 @@ pub fn run(draft: &mut Draft<'_>) {
         }
         draft.wake_at(draft.now + POLL_INTERVAL);
     }
-    prefer_best_holders(&draft.state, &mut floating.voters);
     if routing.floating.as_ref() != Some(&floating) {
         draft.put_record(Routing { floating: Some(floating), ..Arc::unwrap_or_clone(routing) });
     }
@@ -106,46 +104,6 @@ fn voter(state: &State, node: &Node) -> FloatingVoter {
         node_id: node.id.clone(),
         data_path_address: node.description().data_path_address.clone(),
         may_hold: runs_router(state, node) && !is_unreachable(node),
-    }
-}
-
-/// What speaks against a node as the holder of the address. The least is the best.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Drawbacks {
-    /// The number of nodes with tasks that it does not reach over the overlay networks.
-    silent_peers: usize,
-    /// It may be turned off soon.
-    is_drained: bool,
-}
-
-impl Drawbacks {
-    fn of(state: &State, node_id: &NodeId) -> Self {
-        let facts = state.node_facts(NodeFactsId::new(node_id.as_str()));
-        let silent = facts.iter().flat_map(|facts| &facts.faults).flat_map(|fault| match &fault.kind {
-            Some(Kind::Overlay(overlay)) => overlay.node_ids.len().checked_add(overlay.encrypted_node_ids.len()),
-            _ => None,
-        });
-        let is_drained = state.node(node_id).is_some_and(|node| node.spec().availability() == Availability::Drain);
-        Self { silent_peers: silent.sum(), is_drained }
-    }
-}
-
-/// Takes the address from the voters that are worse holders than another one. So it leaves a node that is drained or cut
-/// off, but stays in a swarm whose routers all run on drained managers.
-fn prefer_best_holders(state: &State, voters: &mut [FloatingVoter]) {
-    let drawbacks = |voter: &FloatingVoter| Drawbacks::of(state, NodeId::new(&voter.node_id));
-    let can_hold = |voter: &&FloatingVoter| {
-        let id = NodeId::new(&voter.node_id);
-        let has_error = || {
-            let facts = state.node_facts(NodeFactsId::new(&voter.node_id));
-            facts.is_some_and(|facts| facts.floating.as_ref().is_some_and(|report| !report.error.is_empty()))
-        };
-        let is_ready = state.node(id).is_some_and(|node| node_state(&node) == NodeState::Ready);
-        voter.may_hold && is_ready && router_fails_since(state, id).is_none() && !has_error()
-    };
-    let Some(best) = voters.iter().filter(can_hold).map(drawbacks).min() else { return };
-    for voter in voters {
-        voter.may_hold &= drawbacks(voter) <= best;
     }
 }
 

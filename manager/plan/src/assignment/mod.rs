@@ -86,6 +86,7 @@ fn own(
         image_copies,
         router: has_routes.then(|| record::stored(state).settings().router().clone()),
         floating: routing::floating::of(state),
+        drained: node.spec().availability() == skep_proto::v1::Availability::Drain,
         autolock: node.manager.is_some() && state.cluster().is_some_and(|cluster| cluster.spec().auto_lock),
         stranger_to_routers: confinement::needs_machines(state, node.id())
             && confinement::is_untrusted_by_routers(state, node),
