@@ -90,8 +90,8 @@ pub(crate) enum Error {
     Unreachable { flag: &'static str, text: String },
 }
 
-/// Chooses the addresses of a node that creates or joins a swarm. Without an explicit address, it is `to_manager`, the
-/// source address of the route to the manager that it joins. Without that, the machine must have exactly one.
+/// Chooses the addresses of a node that creates or joins a swarm. `to_manager`: the source address of the route to the
+/// manager that it joins.
 pub(crate) fn choose(
     listen: &str,
     advertise: &str,
@@ -105,7 +105,7 @@ pub(crate) fn choose(
     } else if !listen.ip().is_unspecified() {
         listen
     } else {
-        SocketAddr::new(to_manager.map_or_else(|| only_address(interfaces), Ok)?, listen.port())
+        SocketAddr::new(detect(to_manager, interfaces)?, listen.port())
     };
     if advertise.ip().is_unspecified() {
         return Err(Error::Unreachable { flag: "--advertise-addr", text: advertise.ip().to_string() });
@@ -231,6 +231,15 @@ fn resolve(flag: &'static str, text: &str, port: u16, interfaces: &[Interface]) 
     }
 }
 
+/// The machine's only address, or else the one that reaches the manager.
+fn detect(to_manager: Option<IpAddr>, interfaces: &[Interface]) -> Result<IpAddr, Error> {
+    match (only_address(interfaces), to_manager) {
+        (Ok(only), Some(source)) if only.is_ipv4() == source.is_ipv4() => Ok(only),
+        (_, Some(source)) => Ok(source),
+        (only, None) => only,
+    }
+}
+
 /// The address of this machine, if it has exactly one that other machines can reach. IPv4 is preferred.
 fn only_address(interfaces: &[Interface]) -> Result<IpAddr, Error> {
     let usable = interfaces.iter().filter(|interface| interface.is_usable());
@@ -258,15 +267,26 @@ pub(crate) fn with_port(address: &str) -> String {
 }
 
 /// The source address of this machine's route to the first of these managers (`host:port`) that it has a route to.
-/// `None` also for a loopback address, as through an SSH tunnel: other nodes can't reach this one there.
+/// `None` also if other nodes could not rely on it: a loopback address, as through an SSH tunnel, or a temporary one.
 pub(crate) async fn source_towards(managers: &[String]) -> Option<IpAddr> {
     for manager in managers {
         let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host(manager)).await else { continue };
-        if let Some(source) = found.into_iter().find_map(source_of_route) {
-            return Some(source).filter(|source| !source.is_loopback());
+        // Most swarms use IPv4, also if their names have both kinds of addresses.
+        if let Some(source) = found.filter_map(source_of_route).min_by_key(IpAddr::is_ipv6) {
+            return Some(source).filter(|source| !source.is_loopback() && !is_temporary(*source));
         }
     }
     None
+}
+
+/// Whether the kernel has made up this IPv6 address for privacy, and replaces it within days (RFC 8981).
+fn is_temporary(address: IpAddr) -> bool {
+    const IFA_F_TEMPORARY: u8 = 1;
+    let IpAddr::V6(address) = address else { return false };
+    let list = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
+    let line = list.lines().find(|line| line.starts_with(&format!("{:032x}", address.to_bits())));
+    let flags = line.and_then(|line| u8::from_str_radix(line.split_whitespace().nth(4)?, 16).ok());
+    flags.is_some_and(|flags| flags & IFA_F_TEMPORARY != 0)
 }
 
 /// Connecting a UDP socket selects the route, and sends nothing.
