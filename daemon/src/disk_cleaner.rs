@@ -19,6 +19,7 @@ use skep_api::Images;
 use skep_engine::Engine;
 use skep_image::{ImageUse, Store};
 use skep_tree::{DiskUsage, Supply};
+use skep_worker::Assignments;
 use tokio::task::spawn_blocking;
 
 /// The time between two clean-ups while the disk has room.
@@ -90,8 +91,14 @@ impl Policy {
     }
 }
 
-/// Runs until it is dropped.
-pub(crate) async fn run(policy: Policy, store: Arc<Store>, images: Images, engine: Engine) {
+/// Runs until it is dropped. `assignments`: those of this node, if it is in a swarm.
+pub(crate) async fn run(
+    policy: Policy,
+    store: Arc<Store>,
+    images: Images,
+    engine: Engine,
+    assignments: impl Fn() -> Option<Arc<Assignments>>,
+) {
     let pause = policy.leftovers_after.unwrap_or(DISK_INTERVAL).clamp(Duration::from_secs(1), DISK_INTERVAL);
     // The time of the last clean-up, and whether it has failed.
     let mut last: Option<(Instant, bool)> = None;
@@ -105,9 +112,8 @@ pub(crate) async fn run(policy: Policy, store: Arc<Store>, images: Images, engin
             if let Err(error) = remove_build_cache(Arc::clone(&store)).await {
                 tracing::warn!(error = format!("{error:#}"), "the build cache can't be removed");
             }
-            let containers = engine.containers().remove_ended_tasks().await;
-            if containers > 0 {
-                tracing::info!(containers, "containers of ended tasks removed under disk pressure");
+            if let Some(assignments) = assignments() {
+                remove_ended_tasks(&engine, &assignments).await;
             }
         }
         let removed = remove_images(policy, &store, &images).await;
@@ -122,6 +128,17 @@ pub(crate) async fn run(policy: Policy, store: Arc<Store>, images: Images, engin
 async fn disk_space(store: &Arc<Store>) -> anyhow::Result<DiskSpace> {
     let store = Arc::clone(store);
     Ok(spawn_blocking(move || DiskSpace::of(&store)).await??)
+}
+
+async fn remove_ended_tasks(engine: &Engine, assignments: &Assignments) {
+    let is_reported = |id: &skep_proto::id::TaskId| {
+        let task = assignments.task(id).and_then(|assigned| assigned.task.as_ref());
+        task.is_some_and(|task| task.observed().is_terminal())
+    };
+    let containers = engine.containers().remove_ended_tasks(is_reported).await;
+    if containers > 0 {
+        tracing::info!(containers, "containers of ended tasks removed under disk pressure");
+    }
 }
 
 /// Keeps what running builds use, and entries whose layers an image needs anyway.

@@ -180,7 +180,10 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     servers.spawn(stop.clone().run_until_cancelled_owned(history));
     servers.spawn(skep_api::follow_cluster(swarm, events));
     servers.spawn(stop.clone().run_until_cancelled_owned(followed_tags::run(Arc::clone(&node), images.clone())));
-    let cleaner = disk_cleaner::run(node.config().images, Arc::clone(node.images()), images, engine.clone());
+    let of_node = Arc::clone(&node);
+    let assignments = move || Some(of_node.member()?.worker().assignments());
+    let cleaner =
+        disk_cleaner::run(node.config().images, Arc::clone(node.images()), images, engine.clone(), assignments);
     servers.spawn(stop.clone().run_until_cancelled_owned(cleaner));
     servers.spawn(log_cleaner::run(engine.runtime().kept_logs(), node.config().kept_logs, stop.clone()));
     let dns = host::dns::follow(engine.clone(), node.config().dns.clone());

@@ -2,33 +2,29 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
 
-use skep_lifecycle::Phase;
-use skep_proto::time::unix_ns;
+use skep_lifecycle::{Owner, Phase};
+use skep_proto::id::TaskId;
 
 use crate::container::state::ContainerInfo;
 use crate::container::{Containers, spec};
 use crate::error::{Error, Result};
 use crate::volumes::{ANONYMOUS_LABEL, VOLUMES_LABEL, task_container_of};
 
-/// How long the container of an ended task stays also under disk pressure. Its node reports the end meanwhile.
-const REPORT_TIME: Duration = Duration::from_secs(15);
-
 impl Containers {
     /// Removes the containers of ended tasks with their writable layers, and returns their number. Their logs are kept.
     /// Those with an anonymous volume stay, because it would go with them.
-    pub async fn remove_ended_tasks(&self) -> usize {
-        let ended_before = unix_ns(SystemTime::now() - REPORT_TIME);
+    ///
+    /// `is_reported`: whether the managers know the end of a task. Until then, the container is its only record.
+    pub async fn remove_ended_tasks(&self, is_reported: impl Fn(&TaskId) -> bool) -> usize {
         let volumes = self.0.volumes.list();
         let mut removed = 0;
         for ContainerInfo { owner, record, run_state } in self.list() {
-            let has_ended = run_state.phase == Phase::Exited
-                && !run_state.awaits_restart()
-                && run_state.exit.is_some_and(|exit| exit.at_ns < ended_before);
+            let Owner::Task(task_id) = &owner else { continue };
+            let has_ended = run_state.phase == Phase::Exited && is_reported(task_id);
             let has_volume =
                 || volumes.iter().any(|volume| task_container_of(volume).is_some_and(|id| *id == record.id));
-            if owner.is_task() && has_ended && !has_volume() && self.remove(&record.id, false, false).await.is_ok() {
+            if has_ended && !has_volume() && self.remove(&record.id, false, false).await.is_ok() {
                 removed += 1;
             }
         }
