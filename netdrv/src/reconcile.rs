@@ -79,6 +79,8 @@ struct KernelFacts {
     router: bool,
     /// See `Facts::routes_by_source`.
     routes_by_source: bool,
+    /// See `Facts::tracks_vxlan`; `None`: not read yet.
+    tracks_vxlan: Option<bool>,
     /// Paths to other nodes whose MTU is smaller than the underlay's.
     narrow_paths: NarrowPaths,
     /// Parent links of the networks for which VLAN links were kept; `None`: unused VLAN links were not removed yet.
@@ -218,7 +220,7 @@ impl Reconciler {
             self.kernel.bridged = self.setting("net/bridge/bridge-nf-call-iptables").await? == 1;
         }
         if resync != Resync::None || !self.cached.contains_key(&NamespaceId::Host) {
-            self.read_host_routing().await?;
+            self.read_host_routing(observed.get(&NamespaceId::Host)).await?;
         }
         let desired = self.desired.clone();
         let (sandboxes, complete) = self.lease(&observed, &mut failures);
@@ -230,6 +232,7 @@ impl Reconciler {
             bridged: self.kernel.bridged,
             router: self.kernel.router,
             routes_by_source: self.kernel.routes_by_source,
+            tracks_vxlan: self.tracks_vxlan(resync != Resync::None).await,
             limits: paths::limits(&desired, &self.kernel.narrow_paths),
         };
         let mut wanted = self.planner.next(&desired, &facts);

@@ -108,15 +108,19 @@ pub(crate) fn encrypted(desired: &Desired) -> impl Iterator<Item = &Overlay> {
 
 /// The tunnel's settings.
 pub(crate) fn settings(desired: &Desired, key: Key, mtu: u32) -> Settings {
-    let mut peers: BTreeMap<IpAddr, (&str, Peer)> = BTreeMap::new();
-    for (id, node) in encrypted(desired).flat_map(|network| &network.peers) {
-        let Some(key) = node.tunnel_key else { continue };
+    let mut peers: BTreeMap<IpAddr, (&String, &skep_net_plan::Peer)> = BTreeMap::new();
+    let with_key = encrypted(desired).flat_map(|network| &network.peers).filter(|(_, node)| node.tunnel_key.is_some());
+    for (id, node) in with_key {
         // The tunnel chooses the key by the address. A node may have got the address of one that is down.
-        let replaces = |(other, _): &(&str, Peer)| *other != id.as_str() && has_ready_task(desired, id);
+        let liveness = |id: &str, node: &skep_net_plan::Peer| (!node.lost, has_ready_task(desired, id));
+        let replaces = |(other_id, other): &(&String, &skep_net_plan::Peer)| {
+            *other_id != id && liveness(id, node) > liveness(other_id, other)
+        };
         if peers.get(&node.underlay).is_none_or(replaces) {
-            peers.insert(node.underlay, (id.as_str(), Peer { key, address: node.underlay }));
+            peers.insert(node.underlay, (id, node));
         }
     }
+    let peers = peers.into_iter().filter_map(|(address, (_, node))| Some(Peer { key: node.tunnel_key?, address }));
     let own = Own {
         key,
         address: desired.underlay.address,
@@ -124,7 +128,7 @@ pub(crate) fn settings(desired: &Desired, key: Key, mtu: u32) -> Settings {
         port: desired.underlay.port.saturating_add(1),
         mtu: u16::try_from(tunnel_mtu(mtu, desired.underlay.address)).unwrap_or(u16::MAX),
     };
-    Settings { own, peers: peers.into_values().map(|(_, peer)| peer).collect() }
+    Settings { own, peers: peers.collect() }
 }
 
 fn has_ready_task(desired: &Desired, node_id: &str) -> bool {

@@ -11,7 +11,7 @@ use skep_netdrv::SilentPeers;
 use skep_proto::id::OwnedTaskId;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until};
 
 use crate::assignments::Assignments;
 use crate::peers::introductions::{self, NodeAddresses};
@@ -42,9 +42,7 @@ pub(crate) async fn configure_network(
     facts: network_config::LocalNode,
 ) {
     let mut builder = network_config::ConfigBuilder::new(facts);
-    let mut published = PublishedPorts::default();
-    let mut searches = interval(LISTENERS_INTERVAL);
-    searches.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut published = PublishedPorts::new();
     loop {
         let current = Arc::clone(&assigned.borrow_and_update());
         let open = sandboxes.borrow_and_update().clone();
@@ -71,48 +69,53 @@ pub(crate) async fn configure_network(
             network.set_swarm(Arc::new(desired), attachments::attachments(&current));
         }
         warn_about_displaced(new_ports).await;
-        loop {
-            let changed = tokio::select! {
-                changed = assigned.changed() => changed,
-                changed = sandboxes.changed() => changed,
-                changed = nodes.lost.changed() => changed,
-                changed = nodes.silent.changed() => changed,
-                changed = nodes.sources.changed() => changed,
-                _ = searches.tick(), if !published.ports.is_empty() => {
-                    if !published.find_listeners().await {
-                        continue;
-                    }
-                    Ok(())
-                }
-            };
-            if changed.is_err() {
-                return;
-            }
-            break;
+        tokio::select! {
+            changed = assigned.changed() => if changed.is_err() { return },
+            changed = sandboxes.changed() => if changed.is_err() { return },
+            changed = nodes.lost.changed() => if changed.is_err() { return },
+            changed = nodes.silent.changed() => if changed.is_err() { return },
+            changed = nodes.sources.changed() => if changed.is_err() { return },
+            () = published.listeners_changed() => {}
         }
     }
 }
 
 /// The ports of the routing mesh, and the programs of this node that have one of them on a loopback address.
-#[derive(Default)]
 struct PublishedPorts {
     ports: BTreeSet<NodePort>,
     listeners: BTreeSet<NodePort>,
+    next_search: Instant,
 }
 
 impl PublishedPorts {
+    fn new() -> Self {
+        Self { ports: BTreeSet::new(), listeners: BTreeSet::new(), next_search: Instant::now() }
+    }
+
     /// Returns the ports that are new. Their listeners are known afterwards, so these lose no packet.
     async fn set(&mut self, ports: BTreeSet<NodePort>) -> Vec<NodePort> {
         let new_ports = ports.difference(&self.ports).copied().collect();
         if self.ports != ports {
             self.ports = ports;
-            self.find_listeners().await;
+            self.search().await;
         }
         new_ports
     }
 
-    /// Returns whether they have changed.
-    async fn find_listeners(&mut self) -> bool {
+    /// Waits until the listeners have changed. Can be cancelled, so a search delays no other change.
+    async fn listeners_changed(&mut self) {
+        while !self.ports.is_empty() {
+            sleep_until(self.next_search).await;
+            if self.search().await {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Returns whether the listeners have changed.
+    async fn search(&mut self) -> bool {
+        self.next_search = Instant::now() + LISTENERS_INTERVAL;
         let ports = self.ports.clone();
         let Ok(found) = spawn_blocking(move || listeners::on_loopback(&ports)).await else { return false };
         std::mem::replace(&mut self.listeners, found) != self.listeners

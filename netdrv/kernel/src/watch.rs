@@ -204,10 +204,11 @@ fn is_relevant(datagram: &[u8]) -> bool {
     loop {
         // Check the header also if only a part of the message was read.
         let kind = rest.get(4..6).and_then(|bytes| bytes.try_into().ok()).map_or(0, u16::from_ne_bytes);
-        let flags = rest.get(24..28).and_then(|bytes| bytes.try_into().ok()).map_or(UP, u32::from_ne_bytes);
+        // The flags of a link, or the link that settings belong to.
+        let word = rest.get(24..28).and_then(|bytes| bytes.try_into().ok()).map_or(UP, u32::from_ne_bytes);
         // Message types of netfilter have the subsystem in their upper byte. All changes of rulesets are relevant.
-        let changes_routing = kind == NEW_RULE || (kind == NEW_SETTINGS && flags == ALL_LINKS);
-        if kind >= 0x100 || REMOVALS.contains(&kind) || (kind == NEW_LINK && flags & UP == 0) || changes_routing {
+        let changes_routing = kind == NEW_RULE || (kind == NEW_SETTINGS && word == ALL_LINKS);
+        if kind >= 0x100 || REMOVALS.contains(&kind) || (kind == NEW_LINK && word & UP == 0) || changes_routing {
             return true;
         }
         match crate::netlink::split(rest) {

@@ -352,6 +352,8 @@ pub mod ct_state {
     pub const RELATED: u32 = 4;
     /// Starts a connection.
     pub const NEW: u32 = 8;
+    /// Was kept out of connection tracking.
+    pub const UNTRACKED: u32 = 64;
 }
 
 /// Bits of `ct status`, in host byte order.

@@ -39,7 +39,7 @@ pub use namespace::{
     Destinations, Fdb, FdbKey, Link, LinkKind, NamespaceId, NamespaceState, Neighbours, ObservedLink, ObservedLinkKind,
     ObservedState, PeerEnd, PolicyRule, PortFlags, Route, RouteKey, VirtualServices,
 };
-pub use nft::{ObservedTable, diff_tables, key, slots_of, table_id};
+pub use nft::{ObservedTable, diff_tables, has_set_ip_forward, key, slots_of, table_id};
 pub use skep_common::{Ipv6Range, Subnet};
 pub use skep_nftables::Family;
 pub use slots::{Backend, Frontend, FrontendKey, Slots, assign_slots};

@@ -24,6 +24,14 @@ pub fn table_id(family: Family) -> TableId {
     TableId::new(family, "skep")
 }
 
+/// Whether this is a table of 1865e963 on a node that is no router. That version set `net.ipv4.ip_forward` itself, which
+/// would now count as the administrator's choice.
+#[must_use]
+pub fn has_set_ip_forward(table: &ObservedTable) -> bool {
+    let drops = |tags: &Vec<String>| tags.iter().any(|tag| tag.starts_with("drop-between-others"));
+    table.chains.get("forward").is_some_and(drops) && !table.sets.contains_key(rules::host::LISTENERS)
+}
+
 /// Reads the slots from an observed IPv4 table of a balancer, so that a restarted driver keeps them. Elements that Skep
 /// did not create are skipped.
 #[must_use]

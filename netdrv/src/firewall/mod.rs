@@ -192,6 +192,17 @@ async fn notified(watcher: Option<&mut Watcher>) {
     std::future::pending().await
 }
 
+/// See [`skep_net_plan::Facts::tracks_vxlan`]. The rules of iptables-legacy can't be followed, so they count as such a
+/// firewall.
+pub(crate) async fn needs_tracked_vxlan(node: &Namespace, peer: IpAddr, port: u16) -> Result<bool> {
+    let check = move || -> nft::Result<bool> {
+        let tables = foreign_tables(&mut nft::Socket::here()?)?;
+        let in_nftables = || plan::needs_tracked_vxlan(&tables, (peer, port), &uplinks(Some(peer)), &link_index);
+        Ok(has_legacy_rules() || (!tables.is_empty() && in_nftables()))
+    };
+    Ok(in_namespace(node, check).await??)
+}
+
 /// Removes Skep's rules from the firewalls of other programs.
 pub(crate) async fn teardown(node: &Namespace) -> Result<()> {
     let (tables, error) = edit_iptables(node, None).await?;

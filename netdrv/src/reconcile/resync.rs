@@ -6,14 +6,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_net_kernel::link::TABLE_MAIN;
-use skep_net_plan::{Family, FrontendKey, NamespaceId, ObservedState, PlannedNamespace, Slots, slots_of};
+use skep_net_plan::sysctl::FORWARD_IPV4;
+use skep_net_plan::{
+    Family, FrontendKey, NamespaceId, ObservedState, PlannedNamespace, Slots, has_set_ip_forward, slots_of,
+};
 use tokio::task::spawn_blocking;
 
 use super::Reconciler;
 use crate::apply::Failure;
 use crate::error::{Error, Result};
 use crate::observe::observe;
-use crate::tables;
+use crate::{firewall, tables};
 
 /// A scheduled resync reads at least 8 namespaces, or a quarter of all. So it covers a full node in four rounds, and an
 /// idle node costs little.
@@ -26,6 +29,9 @@ const MAX_MTU: u32 = 65_535;
 /// The MTU of the internet. Used if the data-path address is on the loopback interface, because then there are no other
 /// nodes. Also the limit behind NAT: clouds allow larger packets between private addresses only.
 const ETHERNET_MTU: u32 = 1500;
+
+/// The administrator's setting that makes the node a router.
+const IP_FORWARD: &str = "net/ipv4/ip_forward";
 
 /// The link that carries the data path.
 #[derive(Debug, Clone, Copy)]
@@ -170,12 +176,31 @@ impl Reconciler {
     }
 
     /// Reads what the administrator has set up for the node's own routing.
-    pub(super) async fn read_host_routing(&mut self) -> Result<()> {
+    pub(super) async fn read_host_routing(&mut self, observed: Option<&Arc<ObservedState>>) -> Result<()> {
         let Some(node) = self.open_namespaces.get(&NamespaceId::Host) else { return Err(Error::Stopped) };
+        if observed.is_some_and(|observed| observed.tables.values().any(has_set_ip_forward)) {
+            node.set_sysctls(vec![(IP_FORWARD.into(), "0".into())]).await?;
+            node.set_sysctls(vec![(FORWARD_IPV4.into(), "1".into())]).await?;
+        }
         let rules = node.link.rules().await?;
         self.kernel.routes_by_source = rules.iter().any(|rule| !rule.v6 && rule.source.is_some());
-        self.kernel.router = self.setting("net/ipv4/ip_forward").await? != 0;
+        self.kernel.router = self.setting(IP_FORWARD).await? != 0;
         Ok(())
+    }
+
+    /// Whether VXLAN packets must pass connection tracking. `verify`: reads the firewalls even if that is known.
+    pub(super) async fn tracks_vxlan(&mut self, verify: bool) -> bool {
+        if let Some(known) = self.kernel.tracks_vxlan.filter(|_| !verify) {
+            return known;
+        }
+        let overlays = self.desired.networks.values().filter_map(|network| network.overlay());
+        let peer = overlays.flat_map(|network| network.peers.values()).map(|peer| peer.underlay).next();
+        // Without another node there are no such packets.
+        let (Some(peer), Some(node)) = (peer, self.open_namespaces.get(&NamespaceId::Host)) else { return false };
+        let needed = firewall::needs_tracked_vxlan(&node.namespace, peer, self.desired.underlay.port).await;
+        // A firewall that is being reloaded can't be read. Tracked packets pass each kind.
+        self.kernel.tracks_vxlan = needed.ok().or(self.kernel.tracks_vxlan);
+        self.kernel.tracks_vxlan.unwrap_or(true)
     }
 
     /// A sysctl of the node; 0 if its module is not loaded.

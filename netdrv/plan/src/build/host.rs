@@ -325,9 +325,8 @@ impl MemberRules {
 }
 
 /// Keeps the forwarding for containers from making the node a router between its other links.
-fn no_routing_between_others(topology: &Topology, family: Family) -> Vec<Rule> {
-    let skep_enables_forwarding = family == Family::Ip || topology.has_ipv6();
-    if topology.router || !skep_enables_forwarding {
+fn no_routing_between_others(topology: &Topology) -> Vec<Rule> {
+    if topology.router {
         return Vec::new();
     }
     let others = rules::drop_between_others(&topology.config.ingress_link_prefix(), &topology.config.gateway_bridge);
@@ -343,14 +342,14 @@ fn table(topology: &Topology, family: Family) -> Table {
     let forward = bridge::forward(topology, family)
         .into_iter()
         .chain(forward)
-        .chain(no_routing_between_others(topology, family))
+        .chain(no_routing_between_others(topology))
         .collect();
     let bridges = topology.bridges.values().map(|network| bridge::link_name(topology, network));
     let guarded = links.into_iter().chain(bridges).filter(|_| family == Family::Ip);
     let fragments = topology.member && family == Family::Ip && topology.underlay.address.is_ipv4();
     let fragments = fragments.then(|| rules::allow_fragments(topology.underlay.port));
-    let vxlan_port =
-        (topology.member && Family::of(topology.underlay.address) == family).then_some(topology.underlay.port);
+    let is_untracked = topology.member && !topology.tracks_vxlan && Family::of(topology.underlay.address) == family;
+    let vxlan_port = is_untracked.then_some(topology.underlay.port);
     let untracked = vxlan_port.map(|port| rules::untrack_received_vxlan(family, port));
     let guard = guarded.map(|link| rules::drop_loopback(&link)).chain(fragments).chain(untracked).collect();
     let address = Type::address(family);

@@ -224,6 +224,8 @@ pub struct Facts {
     pub router: bool,
     /// A policy rule of the node selects a routing table by the IPv4 source address.
     pub routes_by_source: bool,
+    /// A firewall of another program would drop VXLAN packets that connection tracking has not seen.
+    pub tracks_vxlan: bool,
     /// MTU for containers on networks where the path between two nodes has a smaller MTU than the underlay, by network
     /// id.
     pub limits: BTreeMap<String, u32>,
@@ -292,6 +294,8 @@ struct Topology {
     router: bool,
     /// See [`Facts::routes_by_source`].
     routes_by_source: bool,
+    /// See [`Facts::tracks_vxlan`].
+    tracks_vxlan: bool,
     /// See [`Facts::limits`]; includes the limits that other nodes reported.
     limits: BTreeMap<String, u32>,
     /// Whether the node is in a swarm. Only then it has a gateway bridge.
@@ -343,6 +347,7 @@ impl Topology {
             bridged: facts.bridged,
             router: facts.router,
             routes_by_source: facts.routes_by_source,
+            tracks_vxlan: facts.tracks_vxlan,
             limits: overlays().filter_map(limit).collect(),
             ingress: ingress.map(|(index, overlay)| (overlay.id.clone(), link(index))).collect(),
             sources: desired.sources.clone(),

@@ -195,6 +195,7 @@ pub fn blocked_links(
                 protocol,
                 port: None,
                 is_translated: false,
+                is_tracked: true,
             };
             let to = Packet { incoming: uplink, outgoing: Some(link), source: None, is_translated: true, ..from };
             let (chain, what) = match [from, to].map(|packet| dropping_chain(table, &Hook::Forward, packet)) {
@@ -274,6 +275,38 @@ fn accepting_rules(rules: &str, is_default: impl Fn(&str) -> bool) -> Vec<Vec<&s
         }
     }
     accepting
+}
+
+/// Whether a table drops VXLAN packets unless connection tracking has seen them, as with `--state NEW`. `port`: that of
+/// VXLAN. `peer`: another node. `links`: those through which it may be reached.
+#[must_use]
+pub fn needs_tracked_vxlan(
+    tables: &[ForeignTable],
+    (peer, port): (IpAddr, u16),
+    links: &[String],
+    indexes: LinkIndexes<'_>,
+) -> bool {
+    let untracked = Packet {
+        family: Family::of(peer),
+        incoming: None,
+        outgoing: None,
+        indexes,
+        source: None,
+        protocol: Protocol::Udp,
+        port: Some(port),
+        is_translated: false,
+        is_tracked: false,
+    };
+    let depends_on_state = |hook: Hook, packet: Packet<'_>| {
+        let tracked = Packet { is_tracked: true, ..packet };
+        tables.iter().any(|table| {
+            dropping_chain(table, &hook, packet).is_some() && dropping_chain(table, &hook, tracked).is_none()
+        })
+    };
+    links.iter().any(|link| {
+        depends_on_state(Hook::Input, Packet { incoming: Some(link), source: Some(peer), ..untracked })
+            || depends_on_state(Hook::Output, Packet { outgoing: Some(link), ..untracked })
+    })
 }
 
 /// The ports on which a node receives from other nodes.
@@ -379,7 +412,17 @@ fn closing_chain<'a>(
     indexes: LinkIndexes<'a>,
 ) -> Option<&'a str> {
     let (port, is_translated) = (Some(port), false);
-    let packet = Packet { family, incoming: None, outgoing: None, indexes, source, protocol, port, is_translated };
+    let packet = Packet {
+        family,
+        incoming: None,
+        outgoing: None,
+        indexes,
+        source,
+        protocol,
+        port,
+        is_translated,
+        is_tracked: true,
+    };
     let chains =
         links.iter().map(|link| dropping_chain(table, &Hook::Input, Packet { incoming: Some(link), ..packet }));
     chains.collect::<Option<Vec<_>>>()?.first().copied()

@@ -85,6 +85,7 @@ fn a_packet_counts_as_dropped_only_if_no_way_accepts_it() {
         protocol: Protocol::Tcp,
         port: Some(2377),
         is_translated: false,
+        is_tracked: true,
     };
     for (what, drops, base, other, expected) in cases {
         let table = table(Hook::Input, drops, base, vec![("other", other)]);
@@ -172,4 +173,18 @@ fn only_rules_that_accept_forwarded_packets_satisfy_iptables_legacy() {
         assert_eq!(blocked_by_legacy(&format!("-P FORWARD DROP\n{rules}"), &links()).is_some(), expected, "{rules}");
     }
     assert_eq!(blocked_by_legacy("-P FORWARD ACCEPT\n", &links()), None);
+}
+
+#[test]
+fn vxlan_is_tracked_only_for_a_firewall_that_requires_a_state() {
+    let udp = || meta(Meta::L4Proto, &[17]);
+    let new = || vec![Instruction::State { new: true, translated: false }];
+    for (what, rules, expected) in [
+        ("the port is open", vec![when(established(), Accept), when(udp(), Accept)], false),
+        ("it is open for new connections", vec![when([udp(), new()].concat(), Accept)], true),
+        ("it is closed", vec![when(established(), Accept)], false),
+    ] {
+        let (tables, peer) = ([table(Hook::Input, true, rules, Vec::new())], IpAddr::from([192, 0, 2, 2]));
+        assert_eq!(needs_tracked_vxlan(&tables, (peer, 4789), &["eth0".into()], &index), expected, "{what}");
+    }
 }

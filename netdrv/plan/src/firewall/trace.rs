@@ -30,6 +30,8 @@ pub(super) struct Packet<'a> {
     pub(super) port: Option<u16>,
     /// Its destination was translated.
     pub(super) is_translated: bool,
+    /// Connection tracking has seen it.
+    pub(super) is_tracked: bool,
 }
 
 /// The name of a base chain of this table that certainly drops the packet.
@@ -150,7 +152,9 @@ impl<'a> Trace<'a> {
             Instruction::Ports(ranges) => {
                 return packet.port.map(|port| ranges.iter().any(|range| range.contains(&port)));
             }
-            Instruction::State { new, translated } => return Some(*new || (*translated && packet.is_translated)),
+            Instruction::State { new, translated } => {
+                return Some(packet.is_tracked && (*new || (*translated && packet.is_translated)));
+            }
             Instruction::Unknown | Instruction::Verdict(_) | Instruction::VerdictMap { .. } => {
                 registers.0 = [None; REGISTERS];
                 return None;
@@ -189,7 +193,8 @@ impl Packet<'_> {
 
     fn connection(&self, key: u32) -> Option<Vec<u8>> {
         let status = if self.is_translated { ct_status::DST_NAT } else { 0 };
-        let known = [(CtKey::State, ct_state::NEW), (CtKey::Status, status)];
+        let state = if self.is_tracked { ct_state::NEW } else { ct_state::UNTRACKED };
+        let known = [(CtKey::State, state), (CtKey::Status, status)];
         known.into_iter().find(|(known, _)| *known as u32 == key).map(|(_, bits)| bits.to_ne_bytes().to_vec())
     }
 

@@ -1,4 +1,4 @@
-//! Tasks try to use up a machine with 1 GB and cgroups of version 2.
+//! Virtual machines in a cloud, and tasks that try to use up a machine with 1 GB and cgroups of version 2.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use skep_lab::layout::OUTSIDE;
-use skep_tests::{Cluster, artifact, retry};
+use skep_lab::{Plan, Topology};
+use skep_tests::{Cluster, artifact, lab_name, retry};
 
 use super::{RESPONSE_TIMEOUT, is_possible};
 
@@ -20,6 +21,41 @@ const CULPRITS: [(&str, &str, &str); 4] = [
     ("files", "cat /dev/zero > /memory/file", "ran out of memory"),
     ("fork", "while :; do (while :; do sleep 9999 & done); done 2> /dev/null", "reached its PID limit"),
 ];
+
+#[test]
+#[ignore = "long: make test-full"]
+fn virtual_machines_form_a_cloud_whose_tunnel_outlasts_its_process() -> Result<()> {
+    if !is_possible() {
+        return Ok(());
+    }
+    let plan = Plan { virtual_machines: true, topology: Topology::Cloud, ..Plan::new(lab_name("vmcloud"), 2, 1) };
+    let cluster = Cluster::planned(plan)?;
+    let lab = &cluster.lab;
+    cluster.skep("n1", &["image", "load", "--input", &artifact("whoami.tar")?.to_string_lossy()])?;
+    cluster.skep("n1", &["network", "create", "--driver", "overlay", "--opt", "encrypted", "secret"])?;
+    for (name, node, port) in [("server", "n1", "8080:80"), ("client", "n2", "8081:80")] {
+        let options = format!("--detach --name {name} --network secret --constraint node.hostname=={node} -p {port}");
+        cluster.skep("n1", &format!("service create {options} whoami").split(' ').collect::<Vec<_>>())?;
+    }
+    let through_mesh = cluster.published_address("n2")?;
+    patiently("an answer at the public address", || lab.ask(OUTSIDE, through_mesh, RESPONSE_TIMEOUT))?;
+    let on = |node: &str, script: &str| -> Result<String> {
+        let output = lab.exec(node, "sh")?.args(["-c", script]).output()?;
+        ensure!(output.status.success(), "{script}: {output:?}");
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    };
+    let through_tunnel = || on("n2", "skep exec $(skep ps --quiet --filter name=client) /whoami get http://server/");
+    patiently("an answer through the tunnel", through_tunnel)?;
+    let process = || on("n1", "ps -o pid,args | awk '/skep tunne[l]/ { print $1 }'");
+    let old = process()?;
+    on("n1", &format!("kill -KILL {old}"))?;
+    patiently("another process", || {
+        let new = process()?;
+        ensure!(!new.is_empty() && new != old, "{new:?} runs");
+        through_tunnel()
+    })?;
+    cluster.down()
+}
 
 fn patiently<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
     retry(Duration::from_secs(400), Duration::from_secs(2), what, attempt)
