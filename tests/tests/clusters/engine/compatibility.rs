@@ -86,6 +86,12 @@ fn docker_output_is_the_same_as_with_dockers_own_engine() -> Result<()> {
         return Ok(());
     }
     let cluster = Cluster::staged("compatibility", 1, 1, Stage::Daemons)?;
+    // Docker replaces a stub on a loopback address by Google's servers, which Skep does not copy.
+    let resolv_conf = tempfile::NamedTempFile::new()?;
+    std::fs::write(&resolv_conf, "nameserver 192.0.2.53\n")?;
+    let mount =
+        cluster.lab.exec("n1", "mount")?.arg("--bind").arg(resolv_conf.path()).arg("/etc/resolv.conf").status()?;
+    ensure!(mount.success());
     let peer = Peer::start(&cluster.lab, cluster.name())?;
     let (ours, theirs) = (cluster.lab.socket("n1"), peer.socket());
     let directory = tempfile::tempdir()?;

@@ -330,7 +330,10 @@ fn dns_follows_the_machine(lab: &Lab) -> Result<()> {
     fs::write(file.path(), "nameserver 127.0.0.1\noptions timeout:7\n")?;
     let path = file.path().to_string_lossy();
     docker(lab, &["run", "-d", "--name", "asks", "busybox", "sleep", "1000"])?;
-    let mut seen = lab.exec("n1", "tcpdump")?.args(["-i", "lo", "-c", "1", "udp and dst port 53"]).spawn()?;
+    let mut seen = lab
+        .exec("n1", "tcpdump")?
+        .args(["-i", "lo", "-c", "1", "udp and dst host 127.0.0.1 and dst port 53"])
+        .spawn()?;
     ensure!(lab.exec("n1", "mount")?.args(["--bind", &path, "/etc/resolv.conf"]).status()?.success());
     eventually("a question to the new server", || {
         // No server answers there.
