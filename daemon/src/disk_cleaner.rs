@@ -18,8 +18,9 @@ use std::time::{Duration, Instant, SystemTime};
 use skep_api::Images;
 use skep_engine::Engine;
 use skep_image::{ImageUse, Store};
+use skep_proto::id::TaskId;
 use skep_tree::{DiskUsage, Supply};
-use skep_worker::Assignments;
+use skep_worker::assignments::Assignments;
 use tokio::task::spawn_blocking;
 
 /// The time between two clean-ups while the disk has room.
@@ -131,7 +132,7 @@ async fn disk_space(store: &Arc<Store>) -> anyhow::Result<DiskSpace> {
 }
 
 async fn remove_ended_tasks(engine: &Engine, assignments: &Assignments) {
-    let is_reported = |id: &skep_proto::id::TaskId| {
+    let is_reported = |id: &TaskId| {
         let task = assignments.task(id).and_then(|assigned| assigned.task.as_ref());
         task.is_some_and(|task| task.observed().is_terminal())
     };

@@ -284,7 +284,8 @@ impl Assignments {
         self.node()?.router.as_ref()
     }
 
-    pub(crate) fn task(&self, id: &TaskId) -> Option<&TaskAssignment> {
+    /// The assignment of a task of this node.
+    pub fn task(&self, id: &TaskId) -> Option<&TaskAssignment> {
         if let Kind::Task(task) = self.get(AssignmentKind::Task, id.as_str())? { Some(task) } else { None }
     }
 

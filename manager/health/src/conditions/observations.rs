@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_common::Hinted;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::Node;
+use skep_proto::v1::{Node, Role};
 
 /// For how long something that is over is still mentioned: a user who looks once a day sees it.
 pub(super) const RECENT: Duration = Duration::from_hours(24);
@@ -32,7 +32,7 @@ impl Observations {
     /// Whether a node has the role of a manager and a vote. While the voters are not known, the role decides.
     pub(super) fn counts_as_manager(&self, node: &Node) -> bool {
         let has_vote = node.raft_id().is_some_and(|id| self.voters.contains(&id));
-        node.spec().role() == skep_proto::v1::Role::Manager && (has_vote || self.voters.is_empty())
+        node.spec().role() == Role::Manager && (has_vote || self.voters.is_empty())
     }
 }
 

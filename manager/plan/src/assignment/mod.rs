@@ -24,8 +24,8 @@ use skep_domain::routing::{self, record};
 use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
-    Assignment, AssignmentKey, AssignmentKind, Node, NodeAssignment, PortConfig, Service, Task, TaskAssignment,
-    TaskSpec,
+    Assignment, AssignmentKey, AssignmentKind, Availability, Node, NodeAssignment, PortConfig, Service, Task,
+    TaskAssignment, TaskSpec,
 };
 use skep_state::State;
 
@@ -86,7 +86,7 @@ fn own(
         image_copies,
         router: has_routes.then(|| record::stored(state).settings().router().clone()),
         floating: routing::floating::of(state),
-        drained: node.spec().availability() == skep_proto::v1::Availability::Drain,
+        drained: node.spec().availability() == Availability::Drain,
         autolock: node.manager.is_some() && state.cluster().is_some_and(|cluster| cluster.spec().auto_lock),
         stranger_to_routers: confinement::needs_machines(state, node.id())
             && confinement::is_untrusted_by_routers(state, node),

@@ -184,7 +184,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "a volume can move away from a full disk",
             |world| report(world, "node1", [disk_used_by(DiskConsumerKind::Volume, "data")]),
             &["node1 disk-low", ">data disk-usage"],
-            "when you then remove the retained copy: skep volume rm host-node1/data",
+            "NODE && skep volume rm host-node1/data",
         ),
         (
             "a volume has moved away since it was measured",

@@ -198,7 +198,7 @@ fn a_server_can_not_make_the_daemon_use_much_memory() {
         ("a large file", serve_pack(zeros(64 * MIB, |_| {})), 48 * MIB, "Ok(67108865)"),
         ("a tree of deltas", serve_pack(tree_of_deltas()), 64 * MIB, "Ok("),
         ("the largest delta", delta(63 * MIB), pack::MAX_DELTA_MEMORY + 48 * MIB, "Ok("),
-        ("a delta of 1 GiB", delta(1024 * MIB), 48 * MIB, "more than 128 MiB of memory; clone the repository"),
+        ("a delta of 1 GiB", delta(1024 * MIB), 48 * MIB, "more than 128 MiB of memory; commit fewer"),
         ("10^14 directories", serve_pack(many_directories()), 96 * MIB, "too many directories"),
         ("an endless answer", format!("http://{endless}/a.git"), 96 * MIB, "answer is too long"),
     ] {
