@@ -18,8 +18,8 @@ use crate::peers::introductions::{self, NodeAddresses};
 use crate::peers::reachability;
 use crate::{attachments, network_config};
 
-/// The time between two searches for programs that have begun or ended to listen on a loopback address. The kernel sends
-/// no notification, and each search goes through all sockets.
+/// The time between two searches for programs that have begun or ended to listen on a loopback address. The kernel
+/// sends no notification, and each search goes through all sockets.
 const LISTENERS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The other nodes that have tasks of services, and those that are not reachable.

@@ -39,8 +39,8 @@ pub(crate) enum Args {
         /// Make the nodes virtual machines, each with its own kernel, memory and disk
         #[arg(long)]
         vm: bool,
-        /// How the machines are connected: lan, cloud (a public and a private network) or sites (two providers, and homes
-        /// behind NAT) [default: lan, or what the lab has]
+        /// How the machines are connected: lan, cloud (a public and a private network) or sites (two providers, and
+        /// homes behind NAT) [default: lan, or what the lab has]
         #[arg(long)]
         topology: Option<Topology>,
         /// Put these nodes behind 1:1 NAT, as on a cloud: n1,n3 or all
@@ -210,8 +210,8 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
             let there = existing.as_ref().map(Lab::size);
             let nodes = nodes.or(there.map(|(nodes, _)| nodes)).unwrap_or(3);
             let of_there = there.filter(|(there, _)| *there == nodes).map(|(_, managers)| managers);
-            // Emulated virtual machines are too slow for the short timeouts between managers, and managers can't reach a
-            // node in a home.
+            // Emulated virtual machines are too slow for the short timeouts between managers, and managers can't reach
+            // a node in a home.
             let has_one_manager = vm || topology == Topology::Sites;
             let managers = managers.or(of_there).unwrap_or(if has_one_manager { 1 } else { nodes.min(3) });
             let stage = if no_swarm { Stage::Daemons } else { Stage::Swarm };

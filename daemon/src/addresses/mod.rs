@@ -1,5 +1,5 @@
-//! Chooses the addresses on which a node listens and which it advertises. Pure except for [`interfaces`], its callers, and
-//! [`source_towards`].
+//! Chooses the addresses on which a node listens and which it advertises. Pure except for [`interfaces`], its callers,
+//! and [`source_towards`].
 
 mod origins;
 

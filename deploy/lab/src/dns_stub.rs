@@ -1,8 +1,8 @@
-//! The DNS stub resolver of a lab's node. Like systemd-resolved, it listens on 127.0.0.53, and is the only server in the
-//! node's resolv.conf.
+//! The DNS stub resolver of a lab's node. Like systemd-resolved, it listens on 127.0.0.53, and is the only server in
+//! the node's resolv.conf.
 //!
-//! It resolves names such as `192-0-2-200.lab` to the address in them. Other names get SERVFAIL, as from a resolver that
-//! reaches no upstream server.
+//! It resolves names such as `192-0-2-200.lab` to the address in them. Other names get SERVFAIL, as from a resolver
+//! that reaches no upstream server.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use skep_common::frames::{self, HEADER, Output};
 
 use crate::topology::Interface;
-use crate::{dns_stub, switch};
+use crate::{dns_stub, netlink};
 
 /// First argument of all helper commands in this module.
 pub const GUEST: &str = "lab-guest";
@@ -147,9 +147,9 @@ fn configure_network(arguments: &[&str]) -> Result<()> {
     let to_lab = format!("{ADDRESS}/24,1500");
     let interfaces = arguments.iter().copied().chain([to_lab.as_str()]).map(parse_interface);
     let interfaces = interfaces.collect::<Result<Vec<_>>>()?;
-    switch::run(None, async |handle| {
-        switch::set_up(handle, "lo").await?;
-        switch::configure(handle, &interfaces).await
+    netlink::run(None, async |handle| {
+        netlink::set_up(handle, "lo").await?;
+        netlink::configure(handle, &interfaces).await
     })
 }
 

@@ -15,6 +15,7 @@ mod link;
 mod lock;
 pub mod machine;
 mod nat;
+mod netlink;
 mod partition;
 pub mod probe;
 mod progress;

@@ -21,7 +21,7 @@ use rustix::thread::ThreadNameSpaceType;
 use serde::{Deserialize, Serialize};
 use skep_common::file::replace;
 
-use crate::{dns_stub, layout, switch};
+use crate::{dns_stub, layout, netlink};
 
 /// First argument of the helper that becomes a machine.
 pub const INIT: &str = "lab-init";
@@ -192,7 +192,7 @@ fn first_process(hostname: &str, file: &Path) -> Result<()> {
     rustix::system::sethostname(hostname.as_bytes())?;
     // A new namespace inherits this setting from the host.
     std::fs::write("/proc/sys/net/ipv4/ip_forward", "0")?;
-    switch::run(None, async |handle| switch::set_up(handle, "lo").await)?;
+    netlink::run(None, async |handle| netlink::set_up(handle, "lo").await)?;
     if layout::is_node(hostname) {
         let resolv_conf = file.with_file_name("resolv.conf");
         std::fs::write(&resolv_conf, dns_stub::RESOLV_CONF)?;

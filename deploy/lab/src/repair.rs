@@ -15,7 +15,7 @@ use skep_common::file::replace;
 use crate::layout::{SWITCH, is_node};
 use crate::machine::Init;
 use crate::progress::{STEP, StepPrinter};
-use crate::{Lab, Stage, nat, switch};
+use crate::{Lab, Stage, nat, netlink, switch};
 
 /// How often a node tries to enter the swarm, and the pause before it tries again.
 const ATTEMPTS: usize = 20;
@@ -171,7 +171,7 @@ impl Lab {
         if self.record.virtual_machines && is_node(name) {
             self.start_guest(host)?;
         } else {
-            switch::on(&cable.machine, async |handle| switch::configure(handle, &host.interfaces).await)?;
+            switch::on(&cable.machine, async |handle| netlink::configure(handle, &host.interfaces).await)?;
         }
         if let Some(kind) = host.nat {
             nat::translate(&cable.machine, kind)?;
@@ -192,8 +192,8 @@ impl Lab {
         let (managers, all) = (self.record.managers, self.nodes());
         let Some((first, others)) = all.split_first() else { return Ok(()) };
         let address = self.swarm_address(first)?;
-        // As with Docker, the first node must be told which of several addresses to use. A virtual machine has one more,
-        // on its link to the lab. The other nodes detect theirs.
+        // As with Docker, the first node must be told which of several addresses to use. A virtual machine has one
+        // more, on its link to the lab. The other nodes detect theirs.
         let has_several_addresses = self.host(first)?.interfaces.len() > 1 || self.record.virtual_machines;
         let flags = if has_several_addresses { &["--advertise-addr", &address][..] } else { &[] };
         self.enter_swarm(first, &[&["swarm", "init"], flags].concat(), progress)?;

@@ -1,19 +1,18 @@
 //! Builds the lab's [`Network`]: a bridge for each segment in the switch machine, and a veth pair for each interface.
 
-use std::io::ErrorKind;
 use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use ipnet::Ipv4Net;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth};
-use rtnetlink::{LinkBridge, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::{LinkUnspec, LinkVeth};
 use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::rtnl::{self, Handle};
 
 use crate::machine::Init;
-use crate::topology::{Host, Interface, Network, interface_name};
+use crate::netlink::{add_address, add_bridge, run};
+use crate::topology::{Host, Network, interface_name};
 
 /// Creates the bridges of the switch, and makes it the gateway of the public segments.
 pub(crate) fn make(switch: &Init, lab_network: &Network) -> Result<()> {
@@ -56,23 +55,6 @@ pub(crate) fn plug_in(switch: &Init, machine: &Init, host: &Host) -> Result<()> 
     })
 }
 
-/// Gives the interfaces of a machine their MTUs and addresses, and adds its default route.
-pub(crate) async fn configure(handle: &Handle, interfaces: &[Interface]) -> Result<()> {
-    for (index, interface) in interfaces.iter().enumerate() {
-        let name = interface_name(index);
-        let settings = LinkUnspec::new_with_name(&name).mtu(interface.mtu).up().build();
-        handle.link().set(settings).execute().await.with_context(|| format!("set link {name} up"))?;
-        add_address(handle, &name, interface.address).await?;
-        if let Some(gateway) = interface.gateway {
-            let link = rtnl::index(handle, &name).await?;
-            let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(link);
-            let route = if interface.address.contains(&gateway) { route } else { route.onlink() };
-            handle.route().add(route.build()).execute().await.context("add the default route")?;
-        }
-    }
-    Ok(())
-}
-
 /// The names of a machine's ports on the switch, in the order of its interfaces.
 pub(crate) fn ports(host: &Host) -> impl Iterator<Item = String> {
     (0..host.interfaces.len()).map(|index| format!("{}-{index}", host.name))
@@ -83,33 +65,6 @@ fn mac(address: Ipv4Addr) -> Vec<u8> {
     [&[0x02, 0x53][..], &address.octets()].concat()
 }
 
-/// Creates a bridge, unless it exists. Returns its index.
-pub(crate) async fn add_bridge(handle: &Handle, name: &str) -> Result<u32> {
-    let bridge = LinkBridge::new(name).mcast_snooping(false).up().build();
-    match handle.link().add(bridge).execute().await {
-        Err(rtnetlink::Error::NetlinkError(error)) if error.to_io().kind() == ErrorKind::AlreadyExists => {}
-        added => added.with_context(|| format!("add bridge {name}"))?,
-    }
-    Ok(rtnl::index(handle, name).await?)
-}
-
-/// Makes a link a port of the bridge with this index.
-pub(crate) async fn attach(handle: &Handle, link: &str, bridge: u32) -> Result<()> {
-    let attached = handle.link().set(LinkUnspec::new_with_name(link).controller(bridge).build()).execute().await;
-    attached.with_context(|| format!("add link {link} to a bridge"))
-}
-
-pub(crate) async fn set_up(handle: &Handle, link: &str) -> Result<()> {
-    let changed = handle.link().set(LinkUnspec::new_with_name(link).up().build()).execute().await;
-    changed.with_context(|| format!("set link {link} up"))
-}
-
-/// Adds an address, unless the link has it.
-async fn add_address(handle: &Handle, link: &str, address: Ipv4Net) -> Result<()> {
-    let request = handle.address().add(rtnl::index(handle, link).await?, address.addr().into(), address.prefix_len());
-    request.replace().execute().await.with_context(|| format!("add address {address} to link {link}"))
-}
-
 pub(crate) fn network(machine: &Init) -> Result<Namespace> {
     let path = PathBuf::from(format!("/proc/{}/ns/net", machine.pid));
     Namespace::open(&path).context("the machine's network can't be entered; did it end?")
@@ -118,9 +73,4 @@ pub(crate) fn network(machine: &Init) -> Result<Namespace> {
 /// Talks to the kernel about the links of one machine.
 pub(crate) fn on<T>(machine: &Init, requests: impl AsyncFnOnce(&Handle) -> Result<T>) -> Result<T> {
     run(Some(&network(machine)?), requests)
-}
-
-/// Blocks until the requests are answered, because the lab's commands are synchronous. `None` = the caller's namespace.
-pub(crate) fn run<T>(namespace: Option<&Namespace>, requests: impl AsyncFnOnce(&Handle) -> Result<T>) -> Result<T> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(rtnl::connect(namespace, requests))
 }

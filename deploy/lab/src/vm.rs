@@ -17,7 +17,7 @@ use crate::guest::{ADDRESS, BINARY, GUEST, PORT, interface_argument};
 use crate::layout::Layout;
 use crate::machine::Init;
 use crate::topology::{Host, interface_name};
-use crate::{Lab, disk, output, switch, until};
+use crate::{Lab, disk, netlink, output, switch, until};
 
 const EMULATOR: &str = "qemu-system-x86_64";
 /// Names the directory of an unpacked kernel package.
@@ -299,10 +299,10 @@ fn join(machine: &Init, host: &Host) -> Result<()> {
         let find_tap = || switch::on(machine, async |handle| Ok(rtnl::index(handle, &tap).await.ok())).transpose();
         until(PROBE_TIMEOUT, &format!("the emulator's link {tap}"), find_tap)??;
         switch::on(machine, async |handle| {
-            let bridge = switch::add_bridge(handle, &format!("br{index}")).await?;
+            let bridge = netlink::add_bridge(handle, &format!("br{index}")).await?;
             for port in [&tap, &interface_name(index)] {
-                switch::attach(handle, port, bridge).await?;
-                switch::set_up(handle, port).await?;
+                netlink::attach(handle, port, bridge).await?;
+                netlink::set_up(handle, port).await?;
             }
             Ok(())
         })?;

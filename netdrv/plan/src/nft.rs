@@ -24,8 +24,8 @@ pub fn table_id(family: Family) -> TableId {
     TableId::new(family, "skep")
 }
 
-/// Whether this is a table of 1865e963 on a node that is no router. That version set `net.ipv4.ip_forward` itself, which
-/// would now count as the administrator's choice.
+/// Whether this is a table of 1865e963 on a node that is no router. That version set `net.ipv4.ip_forward` itself,
+/// which would now count as the administrator's choice.
 #[must_use]
 pub fn has_set_ip_forward(table: &ObservedTable) -> bool {
     let drops = |tags: &Vec<String>| tags.iter().any(|tag| tag.starts_with("drop-between-others"));

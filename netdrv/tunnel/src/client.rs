@@ -45,7 +45,7 @@ pub enum Error {
 #[derive(Debug)]
 pub struct Client {
     directory: PathBuf,
-    process: Option<Process>,
+    process: Option<TunnelProcess>,
     /// The configuration that the process has confirmed.
     confirmed: Option<Settings>,
 }
@@ -100,7 +100,7 @@ impl Client {
     /// Ends the process, if there is one.
     pub async fn stop(&mut self) {
         if self.process.is_none() {
-            self.process = Process::connect(&self.directory).await.ok();
+            self.process = TunnelProcess::connect(&self.directory).await.ok();
         }
         if let Some(process) = &mut self.process {
             // It removes the link of the kernel's WireGuard, which would keep the port until its namespace is gone.
@@ -119,7 +119,7 @@ impl Client {
     async fn send(&mut self, settings: &Settings) -> Result<TunnelResponse, Error> {
         let process = match &mut self.process {
             Some(process) => process,
-            None => self.process.insert(Process::find_or_start(&self.directory).await?),
+            None => self.process.insert(TunnelProcess::find_or_start(&self.directory).await?),
         };
         let answer = process.ask(&ControlMessage::Set(settings.clone())).await;
         if answer.is_err() {
@@ -132,14 +132,14 @@ impl Client {
 
 /// A running process.
 #[derive(Debug)]
-struct Process {
+struct TunnelProcess {
     connection: Framed<UnixStream, LinesCodec>,
     pid: Pid,
     /// Unlike the id, it never stands for another process.
     pidfd: OwnedFd,
 }
 
-impl Process {
+impl TunnelProcess {
     async fn find_or_start(directory: &Path) -> Result<Self, Error> {
         if let Ok(mut found) = Self::connect(directory).await {
             if found.runs_this_binary() && found.is_responsive().await {

@@ -1,8 +1,8 @@
 //! Takes the floating IP of the swarm, and keeps it while this node's router is healthy and a majority of the voters
 //! agrees. No manager takes part: they only choose the voters. [`skep_net_plan::lease`] has the rules.
 //!
-//! A node that is drained or cut off from the overlay networks is a *last resort*: it gives the address up once, and asks
-//! for it later than the others. So the address stays available if no other node can take it.
+//! A node that is drained or cut off from the overlay networks is a *last resort*: it gives the address up once, and
+//! asks for it later than the others. So the address stays available if no other node can take it.
 
 mod hook;
 mod votes;

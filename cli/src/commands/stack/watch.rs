@@ -72,7 +72,8 @@ pub(super) fn with_problems(stack: &str, state: &str, problems: &[String]) -> an
     Hinted::new(message, format!("\"skep status {stack}\" shows the current state")).into()
 }
 
-/// Prints the addresses of a healthy stack, and the nodes that can't reach each other. The result stands, also if the node does not tell them.
+/// Prints the addresses of a healthy stack, and the nodes that can't reach each other. The result stands, also if the
+/// node does not tell them.
 pub(super) async fn print_urls(client: &Client, stack: &str) -> Result<()> {
     warn_about_overlay(client).await;
     client.stacks().get(stack).await.unwrap_or_default().urls.iter().try_for_each(output::line)

@@ -138,8 +138,8 @@ async fn converge(
     Wait::new(client, service, operation, bars, display).run(changed.revision).await
 }
 
-/// Names the nodes that can't reach each other: the new tasks run, but some of their traffic does not arrive. The result
-/// of the deployment stands, also if the node does not tell its conditions.
+/// Names the nodes that can't reach each other: the new tasks run, but some of their traffic does not arrive. The
+/// result of the deployment stands, also if the node does not tell its conditions.
 pub(crate) async fn warn_about_overlay(client: &Client) {
     let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
     let faults = conditions.into_iter().filter(|condition| condition.kind == ConditionKind::OverlayDown);

@@ -49,7 +49,8 @@ pub struct Desired {
     pub bound_ports: BTreeMap<String, Vec<BoundPort>>,
     /// IPv6 addresses of this node at which a proxy accepts TCP connections, each with the address that it connects to.
     pub proxies: BTreeMap<SocketAddr, SocketAddr>,
-    /// Programs of the node that listen on a loopback address at a published port. They keep the traffic to that address.
+    /// Programs of the node that listen on a loopback address at a published port. They keep the traffic to that
+    /// address.
     pub listeners: BTreeSet<NodePort>,
     /// Allowed source addresses of requests to published ports.
     pub sources: Sources,

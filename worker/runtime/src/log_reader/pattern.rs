@@ -29,8 +29,8 @@ const MAX_CACHE_BYTES: usize = 1 << 20;
 /// The most states times bytes of a match that can't be stopped: about 10 ms.
 const MAX_UNCHECKED_WORK: usize = 1 << 20;
 
-/// A permit for each byte of the larger expressions of this process. Small ones are never refused. Tokens can't take the
-/// memory of administrators.
+/// A permit for each byte of the larger expressions of this process. Small ones are never refused. Tokens can't take
+/// the memory of administrators.
 static ADMINISTRATORS_BYTES: Semaphore = Semaphore::const_new(32 << 20);
 static TOKENS_BYTES: Semaphore = Semaphore::const_new(32 << 20);
 

@@ -1,7 +1,7 @@
 //! Rules for a node whose policy rules choose the route by the source address (`ip rule from ADDRESS`).
 //!
-//! The kernel routes a container's reply first, and restores its source address afterwards, so no such policy rule would
-//! match. These rules restore the address before routing. The reply then leaves as one of the node's own programs
+//! The kernel routes a container's reply first, and restores its source address afterwards, so no such policy rule
+//! would match. These rules restore the address before routing. The reply then leaves as one of the node's own programs
 //! would, whatever the policy rules are, and Skep needs no marks or policy rules of its own.
 
 use std::net::Ipv4Addr;
@@ -12,8 +12,8 @@ const ICMP: u8 = 1;
 /// The source of ICMP errors from a router without a suitable address (RFC 7600).
 const DUMMY_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 
-/// From `link`, a reply of a published port to a client whose address was not translated: source := the address that the
-/// client has called.
+/// From `link`, a reply of a published port to a client whose address was not translated: source := the address that
+/// the client has called.
 pub(crate) fn restore_source(link: &str) -> Rule {
     let reply = Rule::tagged(format!("restore-source {link}")).iif_name(link).ct_direction(true);
     let called = Expr::Ct { key: CtKey::DstIp, direction: Some(CtDirection::Original), to: Reg(0) };
