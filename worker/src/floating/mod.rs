@@ -38,8 +38,8 @@ const JITTER: Duration = Duration::from_millis(200);
 const HEAD_START: Duration = Duration::from_millis(1500);
 /// How long the router may fail to answer. That is enough for its restart.
 const ROUTER_TIMEOUT: Duration = Duration::from_millis(2500);
-/// How long systemd may take to tell its state. The last renewal waits for that.
-const SYSTEMD_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long systemd may take to tell its state. The daemon's exit waits for that.
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(3);
 /// The first renewals are announced, and then one in this many: a neighbour may miss an announcement.
 const ANNOUNCEMENTS: u64 = 10;
 /// How long a node whose hook has failed leaves the address to the others. That is enough for two of them to try.
@@ -63,13 +63,18 @@ pub(crate) fn start(
             claim: None,
             has_given_head_start: false,
         };
+        let (last_step, shuts_down) = (CancellationToken::new(), AtomicBool::new(false));
         let deadline = async {
             stop.cancelled().await;
+            // The renewals go on meanwhile, so a slow answer does not shorten the time for the next daemon.
+            let has_floating_ip = worker.assigned.borrow().floating().is_some();
+            shuts_down.store(has_floating_ip && machine_is_shutting_down().await, Ordering::Relaxed);
+            last_step.cancel();
             sleep(INTERVAL).await;
         };
         tokio::select! {
             () = check_router(&worker, &router_fails, &candidacy) => {}
-            () = holder.run(candidacy.subscribe(), &stop) => {}
+            () = holder.run(candidacy.subscribe(), &last_step, &shuts_down) => {}
             () = deadline => {}
         }
     }));
@@ -133,7 +138,8 @@ struct AddressClaim {
 }
 
 impl Candidate<'_> {
-    async fn run(mut self, mut candidacy: watch::Receiver<bool>, stop: &CancellationToken) {
+    /// `shuts_down`: whether the machine goes down after `stop`, and not only the daemon.
+    async fn run(mut self, mut candidacy: watch::Receiver<bool>, stop: &CancellationToken, shuts_down: &AtomicBool) {
         while !stop.is_cancelled() {
             match self.step(&mut candidacy).await {
                 Some(next) => _ = stop.run_until_cancelled(tokio::time::sleep_until(next)).await,
@@ -143,7 +149,7 @@ impl Candidate<'_> {
         if self.claim.is_none() {
             return;
         }
-        if machine_is_shutting_down().await {
+        if shuts_down.load(Ordering::Relaxed) {
             tracing::info!("the machine shuts down, so another node gets the floating IP");
             let floating = self.worker.assigned.borrow().floating().cloned().unwrap_or_default();
             self.give_up(&floating).await;
