@@ -4,6 +4,7 @@
 //! after a crash at any point: `up` completes an interrupted lab and `down` finds all of it by name.
 #![forbid(unsafe_code)]
 
+mod capture;
 mod containers;
 mod daemon;
 pub mod demo;
@@ -13,6 +14,7 @@ pub mod guest;
 pub mod layout;
 mod link;
 mod lock;
+mod loss;
 pub mod machine;
 mod nat;
 mod netlink;
@@ -27,6 +29,7 @@ mod throttle;
 mod topology;
 mod vm;
 
+pub use capture::{Capture, Packet};
 pub use containers::ContainerProcess;
 pub use link::Impairment;
 pub use repair::MissingPart;

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result};
 use ipnet::Ipv4Net;
+use rtnetlink::packet_route::link::LinkAttribute;
 use rtnetlink::{LinkBridge, LinkUnspec, RouteMessageBuilder};
 use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::rtnl::{self, Handle};
@@ -52,6 +53,12 @@ pub(crate) async fn attach(handle: &Handle, link: &str, bridge: u32) -> Result<(
 pub(crate) async fn set_up(handle: &Handle, link: &str) -> Result<()> {
     let changed = handle.link().set(LinkUnspec::new_with_name(link).up().build()).execute().await;
     changed.with_context(|| format!("set link {link} up"))
+}
+
+/// Makes a link send packets as they would be on a wire. Otherwise a veth pair passes on up to 64 KiB as one packet.
+pub(crate) async fn disable_segmentation_offload(handle: &Handle, link: &str) -> Result<()> {
+    let settings = LinkUnspec::new_with_name(link).append_extra_attribute(LinkAttribute::GsoMaxSegs(1)).build();
+    handle.link().set(settings).execute().await.with_context(|| format!("disable segmentation offload of link {link}"))
 }
 
 /// Adds an address, unless the link has it.

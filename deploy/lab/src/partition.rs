@@ -15,13 +15,15 @@ use crate::layout::{self, OUTSIDE, SWITCH};
 use crate::switch;
 use crate::topology::Host;
 
-/// The nftables tables. A new fault replaces the one in its table, and adds to the one in the other table.
+/// The nftables tables. A new fault replaces the one in its table, and adds to those in the other tables.
 const PARTITION: &str = "partition";
 const FIREWALL: &str = "firewall";
+pub(crate) const LOSS: &str = "loss";
+pub(crate) const MTU: &str = "mtu";
 
-/// The UDP ports of VXLAN and of the tunnel for encrypted networks.
+/// The UDP ports of VXLAN and of the tunnel.
 const OVERLAY_PORTS: [u16; 2] = [4789, 4790];
-const UDP: u8 = 17;
+pub(crate) const UDP: u8 = 17;
 const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
 /// The register after a link's name in a key.
 const AFTER_LINK: Reg = Reg(4);
@@ -71,10 +73,12 @@ impl Lab {
         self.apply(&batch)
     }
 
-    /// Removes all partitions. Returns the machines that are connected again.
+    /// Removes all partitions, packet loss and MTU limits. Returns the machines that are connected again.
     pub fn heal(&self) -> Result<BTreeSet<String>> {
         let mut batch = Batch::new();
-        batch.remove_table(&table(PARTITION)).remove_table(&table(FIREWALL));
+        for name in [PARTITION, FIREWALL, LOSS, MTU] {
+            batch.remove_table(&table(name));
+        }
         self.apply(&batch)?;
         Ok(layout::nodes(self.record.nodes).chain([OUTSIDE.to_owned()]).collect())
     }
@@ -88,7 +92,7 @@ impl Lab {
         Ok(())
     }
 
-    fn apply(&self, batch: &Batch) -> Result<()> {
+    pub(crate) fn apply(&self, batch: &Batch) -> Result<()> {
         Ok(batch.commit(&mut Socket::open(&switch::network(&self.init(SWITCH)?)?)?)?)
     }
 }
@@ -112,17 +116,19 @@ impl Blocked {
         let with_address = |port: &str, address: Ipv4Addr| element(port, Field::Address(address.into()));
         for port in switch::ports(sender) {
             self.frames.extend(switch::ports(receiver).map(|other| element(&port, link(&other))));
-            self.sent.extend(receiver.addresses().into_iter().map(|address| with_address(&port, address)));
+            self.sent
+                .extend(receiver.addresses_seen_by(sender).into_iter().map(|address| with_address(&port, address)));
         }
         for port in switch::ports(receiver) {
-            self.received.extend(sender.addresses().into_iter().map(|address| with_address(&port, address)));
+            self.received
+                .extend(sender.addresses_seen_by(receiver).into_iter().map(|address| with_address(&port, address)));
         }
     }
 
     /// Replaces the content of a table.
     fn batch(self, table: &TableId) -> Batch {
         let load = |key, to| Expr::Meta { key, to };
-        let ipv4_at = |port| Rule::new().meta(Meta::Protocol, CmpOp::Eq, &ETHERTYPE_IPV4).expr(load(port, Reg(0)));
+        let ipv4_at = |port| ipv4().expr(load(port, Reg(0)));
         let frames = Rule::new().expr(load(Meta::IifName, Reg(0))).expr(load(Meta::OifName, AFTER_LINK));
         let sent = ipv4_at(Meta::IifName).load_destination(Family::Ip, AFTER_LINK);
         let received = ipv4_at(Meta::OifName).load_source(Family::Ip, AFTER_LINK);
@@ -141,10 +147,15 @@ impl Blocked {
     }
 }
 
-fn table(name: &str) -> TableId {
+/// Matches frames with an IPv4 packet.
+pub(crate) fn ipv4() -> Rule {
+    Rule::new().meta(Meta::Protocol, CmpOp::Eq, &ETHERTYPE_IPV4)
+}
+
+pub(crate) fn table(name: &str) -> TableId {
     TableId::new(Family::Bridge, name)
 }
 
-fn filter(hook: Hook, rules: Vec<Rule>) -> Chain {
+pub(crate) fn filter(hook: Hook, rules: Vec<Rule>) -> Chain {
     Chain::base(ChainType::Filter, hook, 0, rules)
 }

@@ -174,7 +174,7 @@ impl Lab {
             switch::on(&cable.machine, async |handle| netlink::configure(handle, &host.interfaces).await)?;
         }
         if let Some(kind) = host.nat {
-            nat::translate(&cable.machine, kind)?;
+            nat::translate(&cable.machine, kind, host.address)?;
         }
         Ok(replace(&self.layout.cable_file(name), &serde_json::to_vec(&cable)?)?)
     }

@@ -31,7 +31,7 @@ pub enum Topology {
     /// MTU. The swarm uses the private network.
     Cloud,
     /// n1 and n2 are at two providers. n3 and n4 share a home network behind masquerading NAT, and n5 is in another
-    /// home. Further nodes alternate between the providers.
+    /// home, where it has the same private address as n3. Further nodes alternate between the providers.
     Sites,
 }
 
@@ -110,7 +110,8 @@ pub(crate) fn interface_name(index: usize) -> String {
 /// What a router does with the packets between its two interfaces. The first one is public.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Nat {
-    /// As a home router: connections from inside get the router's address, and none passes from outside.
+    /// As a home router: each connection from inside gets the router's address and a random port, and none passes from
+    /// outside.
     Masquerade,
     /// As on most clouds: the router's address stands for this private address, in both directions.
     OneToOne(Ipv4Addr),
@@ -126,11 +127,14 @@ pub(crate) struct Host {
     pub(crate) address: Ipv4Addr,
     /// Set if it is a router.
     pub(crate) nat: Option<Nat>,
+    /// The name of its router, if it is behind masquerading NAT.
+    pub(crate) home_router: Option<String>,
 }
 
 impl Host {
     fn new(name: &str, interface: Interface) -> Self {
-        Self { name: name.to_owned(), address: interface.address.addr(), interfaces: vec![interface], nat: None }
+        let address = interface.address.addr();
+        Self { name: name.to_owned(), address, interfaces: vec![interface], nat: None, home_router: None }
     }
 
     fn with(mut self, interface: Interface) -> Self {
@@ -161,9 +165,25 @@ impl Host {
         }
     }
 
-    /// All addresses that stand for this machine.
-    pub(crate) fn addresses(&self) -> BTreeSet<Ipv4Addr> {
+    /// Whether another machine sees its address. Outside of a home, a private address may belong to another node.
+    pub(crate) fn is_visible_to(&self, other: &Self) -> bool {
+        self.home_router.is_none() || self.home_router == other.home_router
+    }
+
+    /// All addresses that stand for this machine, and only for it, on another machine.
+    pub(crate) fn addresses_seen_by(&self, other: &Self) -> BTreeSet<Ipv4Addr> {
+        if !self.is_visible_to(other) {
+            return BTreeSet::new();
+        }
         self.interfaces.iter().map(|interface| interface.address.addr()).chain([self.address]).collect()
+    }
+
+    /// The same router with another last byte of its public address.
+    pub(crate) fn renumbered(&self, number: u8) -> Self {
+        let mut router = self.clone();
+        router.interfaces[0] = Network::isp().uplink(number);
+        router.address = router.interfaces[0].address.addr();
+        router
     }
 }
 
@@ -227,19 +247,20 @@ impl Network {
         let mut network =
             Self { hosts: vec![Host::new(OUTSIDE, isp.uplink(OUTSIDE_NUMBER))], segments: vec![isp.clone()] };
         for (number, node) in nodes {
-            let segment = match number {
-                3 | 4 => &homes[0],
-                5 => &homes[1],
-                _ => &providers[usize::from(number - 1) % 2],
+            let (segment, last_byte) = match number {
+                3 => (&homes[0], 2),
+                4 => (&homes[0], 3),
+                5 => (&homes[1], 2),
+                _ => (&providers[usize::from(number - 1) % 2], *number),
             };
+            let home_router = (!segment.is_public).then(|| segment.name.replace("home", "router"));
             if !network.segments.contains(segment) {
                 network.segments.push(segment.clone());
-                if !segment.is_public {
-                    let name = segment.name.replace("home", "router");
-                    network.hosts.push(Host::router(&name, isp.uplink(*number), segment, Nat::Masquerade));
+                if let Some(name) = &home_router {
+                    network.hosts.push(Host::router(name, isp.uplink(*number), segment, Nat::Masquerade));
                 }
             }
-            network.hosts.push(Host::new(node, segment.uplink(*number)));
+            network.hosts.push(Host { home_router, ..Host::new(node, segment.uplink(last_byte)) });
         }
         network
     }
@@ -336,6 +357,19 @@ private (10.0.0.0/24, MTU 1450): n1, n2";
 ├── provider-a (203.0.113.0/24): n1, n7
 └── provider-b (198.51.100.0/24): n2, n6";
         assert_eq!(drawn(Topology::Sites, 7, &[]), sites);
+    }
+
+    #[test]
+    fn homes_have_the_same_addresses_which_count_only_within_them() {
+        let network = Network::new(Topology::Sites, 5, &BTreeSet::new());
+        let seen = |node, by| {
+            let (node, by) = network.host(node).zip(network.host(by))?;
+            node.addresses_seen_by(by).first().map(ToString::to_string)
+        };
+        assert_eq!(seen("n3", "n4").as_deref(), Some("192.168.1.2"));
+        assert_eq!(seen("n5", "n5").as_deref(), Some("192.168.1.2"));
+        assert_eq!(seen("n1", "n5").as_deref(), Some("203.0.113.1"));
+        assert_eq!([seen("n5", "n4"), seen("n3", "n1")], [None, None]);
     }
 
     #[test]
