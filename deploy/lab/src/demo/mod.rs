@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::layout::OUTSIDE;
-use crate::{Lab, Plan, leftovers};
+use crate::{Lab, Plan, Topology, leftovers};
 
 /// How long one step may take before it counts as failed.
 const STEP: Duration = Duration::from_secs(60);
@@ -24,10 +24,11 @@ const STACK: &str = include_str!("../../demo.yaml");
 
 /// Runs the demonstration. `say` gets one line a step.
 pub fn run(exe: &Path, image: &Path, name: &str, nodes: usize, say: &mut dyn FnMut(&str)) -> Result<()> {
-    let plan = plan(name, nodes)?;
+    let plan = Plan { topology: Topology::Sites, ..plan(name, nodes)? };
     let begun = Instant::now();
     let shown = Lab::up(&plan, exe, say).and_then(|lab| {
         say(&line(begun, &format!("lab up: {nodes} nodes in namespaces, swarm initialised and joined")));
+        say_indented(&lab.diagram(), say);
         steps(&lab, image, say)
     });
     let begun = Instant::now();
@@ -65,6 +66,13 @@ fn line(begun: Instant, what: &str) -> String {
     format!("{:>8.0} ms  {what}", begun.elapsed().as_secs_f64() * 1000.0)
 }
 
+/// Shows several lines below the text of a step.
+fn say_indented(text: &str, say: &mut dyn FnMut(&str)) {
+    for row in text.lines() {
+        say(&format!("{:15}{}", "", row.trim_end()));
+    }
+}
+
 fn steps(lab: &Lab, image: &Path, say: &mut dyn FnMut(&str)) -> Result<()> {
     let first = "n1";
     let begun = Instant::now();
@@ -87,15 +95,16 @@ fn steps(lab: &Lab, image: &Path, say: &mut dyn FnMut(&str)) -> Result<()> {
 
     published(lab, say)?;
     by_name(lab, first, say)?;
+    paths(lab, first, say)?;
     node_lost(lab, first, say)?;
     shop::show(lab, say)?;
     leader_lost(lab, say)
 }
 
-/// Every node answers on the published port, by different tasks, which see the outside client's own address.
+/// Every public node answers on the published port, by different tasks, which see the outside client's own address.
 fn published(lab: &Lab, say: &mut dyn FnMut(&str)) -> Result<()> {
     let own = lab.address(OUTSIDE)?;
-    for node in lab.nodes() {
+    for node in lab.nodes().into_iter().filter(|node| !lab.is_at_home(node)) {
         let begun = Instant::now();
         let address: SocketAddr = format!("{}:8080", lab.address(&node)?).parse()?;
         let mut tasks = BTreeSet::new();
@@ -132,6 +141,19 @@ fn by_name(lab: &Lab, node: &str, say: &mut dyn FnMut(&str)) -> Result<()> {
     let what =
         format!("client reaches http://web/ by name through {}: {}", virtual_addresses.join(" or "), seen.trim());
     say(&line(begun, &what));
+    Ok(())
+}
+
+/// All nodes reach each other, also those behind NAT.
+fn paths(lab: &Lab, manager: &str, say: &mut dyn FnMut(&str)) -> Result<()> {
+    let (begun, (nodes, _)) = (Instant::now(), lab.size());
+    let table = super::until(STEP, "a path between all nodes", || {
+        let table = lab.skep_ok(manager, &["node", "paths"]).ok()?;
+        let working = table.lines().filter(|row| row.contains(" direct") || row.contains(" relayed via "));
+        (working.count() == nodes * (nodes - 1)).then_some(table)
+    })?;
+    say(&line(begun, "skep node paths: all traffic between nodes is encrypted, and no port is forwarded to a home"));
+    say_indented(&table, say);
     Ok(())
 }
 
