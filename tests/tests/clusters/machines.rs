@@ -7,9 +7,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use skep_lab::Impairment;
 use skep_lab::layout::OUTSIDE;
-use skep_tests::{Cluster, artifact, eventually};
+use skep_lab::{Impairment, Lab, Plan, Stage};
+use skep_tests::{Cluster, artifact, eventually, lab_name};
 
 /// Emulated CPUs are slow.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,12 +23,36 @@ pub(crate) fn is_possible() -> bool {
     emulates && kernel
 }
 
+/// Runs a shell script in a virtual machine, and returns its output.
+fn run(cluster: &Cluster, node: &str, script: &str) -> Result<String> {
+    let output = cluster.lab.exec(node, "sh")?.args(["-c", script]).output()?;
+    ensure!(output.status.success(), "{script} on {node}: {output:?}");
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// A swarm of virtual machines, one of which lacks the kernel's WireGuard until it reboots. `prepare` runs before the
+/// nodes join, which creates their tunnels.
+fn swarm_with_userspace_tunnel(plan: Plan, node: &str, prepare: fn(&Cluster) -> Result<()>) -> Result<Cluster> {
+    let plan = Plan { virtual_machines: true, ..plan };
+    let mut cluster = Cluster::planned(Plan { stage: Stage::Daemons, ..plan.clone() })?;
+    run(&cluster, node, "rmmod wireguard")?;
+    prepare(&cluster)?;
+    cluster.lab = Lab::up(&plan, &artifact("skep")?, &mut |_| {})?;
+    Ok(cluster)
+}
+
+fn has_kernel_wireguard(cluster: &Cluster, node: &str) -> Result<bool> {
+    let kind = "mount -t sysfs sysfs /sys && cat /sys/class/net/tunnel/uevent";
+    let link = run(cluster, node, &format!("nsenter --net=/run/skep/net/tunnel/ns unshare -m sh -c '{kind}'"))?;
+    Ok(link.contains("wireguard"))
+}
+
 #[test]
 fn virtual_machines_can_be_nodes() -> Result<()> {
     if !is_possible() {
         return Ok(());
     }
-    let cluster = Cluster::of_virtual_machines("vm", 2, 1)?;
+    let cluster = swarm_with_userspace_tunnel(Plan::new(lab_name("vm"), 2, 1), "n2", |_| Ok(()))?;
     let lab = &cluster.lab;
     let kernel = lab.exec("n2", "uname")?.arg("-r").output()?.stdout;
     ensure!(kernel != Command::new("uname").arg("-r").output()?.stdout, "the node uses this machine's kernel");
@@ -76,12 +100,6 @@ fn docker_client(cluster: &Cluster) -> Result<()> {
 
 /// An encrypted network between a node with kernel WireGuard and a node with the userspace implementation.
 fn encrypted_network(cluster: &Cluster) -> Result<()> {
-    let lab = &cluster.lab;
-    let run = |node: &str, line: &str| -> Result<String> {
-        let output = lab.exec(node, "sh")?.args(["-c", line]).output()?;
-        Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
-    };
-    run("n2", "rmmod wireguard")?;
     cluster.skep("n1", &["network", "create", "--driver", "overlay", "--opt", "encrypted", "secret"])?;
     for (name, node) in [("server", "n1"), ("client", "n2")] {
         let place = format!("node.hostname=={node}");
@@ -90,14 +108,10 @@ fn encrypted_network(cluster: &Cluster) -> Result<()> {
     }
     let ask = "skep exec $(skep ps --quiet --filter name=client) /whoami get http://server/";
     eventually("an answer through the tunnel", || {
-        let said = run("n2", ask)?;
+        let said = run(cluster, "n2", ask)?;
         if said.contains("Hostname") || said.contains(" 200 ") { Ok(()) } else { bail!("{said}") }
     })?;
-    let kind = "mount -t sysfs sysfs /sys && cat /sys/class/net/tunnel/uevent";
-    for (node, in_kernel) in [("n1", true), ("n2", false)] {
-        let link = run(node, &format!("nsenter --net=/run/skep/net/tunnel/ns unshare -m sh -c '{kind}'"))?;
-        ensure!(link.contains("wireguard") == in_kernel, "{node}: {link}");
-    }
+    ensure!(has_kernel_wireguard(cluster, "n1")? && !has_kernel_wireguard(cluster, "n2")?);
     cluster.skep("n1", &["service", "rm", "server", "client"]).map(drop)
 }
 

@@ -1,5 +1,7 @@
 //! Virtual machines in a cloud, and tasks that try to use up a machine with 1 GB and cgroups of version 2.
 
+mod sites;
+
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,7 +11,7 @@ use skep_lab::layout::OUTSIDE;
 use skep_lab::{Plan, Topology};
 use skep_tests::{Cluster, artifact, lab_name, retry};
 
-use super::{RESPONSE_TIMEOUT, is_possible};
+use super::{RESPONSE_TIMEOUT, is_possible, run};
 
 /// The largest process of the machine. The task fails if it is killed, or if a process can't be started.
 const BYSTANDER: &str = "mkfifo /pipe; sleep 100000 < /pipe & dd if=/dev/zero of=/pipe bs=100M & \
@@ -39,11 +41,7 @@ fn virtual_machines_form_a_cloud_whose_tunnel_outlasts_its_process() -> Result<(
     }
     let through_mesh = cluster.published_address("n2")?;
     patiently("an answer at the public address", || lab.ask(OUTSIDE, through_mesh, RESPONSE_TIMEOUT))?;
-    let on = |node: &str, script: &str| -> Result<String> {
-        let output = lab.exec(node, "sh")?.args(["-c", script]).output()?;
-        ensure!(output.status.success(), "{script}: {output:?}");
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-    };
+    let on = |node: &str, script: &str| run(&cluster, node, script);
     let through_tunnel = || on("n2", "skep exec $(skep ps --quiet --filter name=client) /whoami get http://server/");
     patiently("an answer through the tunnel", through_tunnel)?;
     let process = || on("n1", "ps -o pid,args | awk '/skep tunne[l]/ { print $1 }'");

@@ -6,6 +6,7 @@ pub(crate) mod growth;
 pub(crate) mod hosts;
 pub(crate) mod mesh;
 pub(crate) mod names;
+pub(crate) mod nat;
 pub(crate) mod networks;
 pub(crate) mod port_addresses;
 pub(crate) mod ports;
