@@ -23,6 +23,7 @@ pub mod template;
 pub mod text;
 pub mod timer;
 pub mod token;
+pub mod tunnel;
 pub mod units;
 
 pub use hint::{Hinted, error_chain, inline_hints, shortened};

@@ -57,6 +57,23 @@ impl fmt::Display for Destination {
     }
 }
 
+/// Whether an address may be routed on the internet: it is not private, shared (RFC 6598), link-local or loopback.
+///
+/// ```
+/// use skep_common::reach::is_public;
+///
+/// assert!(is_public([203, 0, 113, 5].into()));
+/// assert!(!is_public([192, 168, 1, 5].into()) && !is_public([100, 100, 0, 1].into()));
+/// ```
+#[must_use]
+pub fn is_public(address: IpAddr) -> bool {
+    let is_private = match address.to_canonical() {
+        IpAddr::V4(ip) => ip.is_private() || ip.is_link_local() || matches!(ip.octets(), [100, 64..128, ..]),
+        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
+    };
+    !is_private && !is_node_only(address)
+}
+
 /// Whether only a node itself reaches what has this address: its own services, and the metadata service of its cloud.
 #[must_use]
 pub fn is_node_only(address: IpAddr) -> bool {

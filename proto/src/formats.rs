@@ -9,6 +9,9 @@ pub const WIRE: u32 = 7;
 /// The wire version from which the report of a disk names the consumers of its space.
 pub const DISK_CONSUMERS: u32 = 7;
 
+/// The wire version from which nodes have tunnel addresses, so that the data path can be encrypted.
+pub const TUNNEL_ADDRESSES: u32 = 7;
+
 /// The oldest wire version that Skep works with.
 pub const OLDEST_WIRE: u32 = 6;
 

@@ -17,6 +17,7 @@ pub mod meta;
 mod namespace;
 mod needs;
 pub mod network;
+mod node;
 mod placeholder;
 mod port;
 mod revision;

@@ -66,6 +66,11 @@ pub fn data_path_port(state: &State) -> u32 {
     if port == 0 { DATA_PATH_PORT } else { port }
 }
 
+/// Whether all overlay networks use the tunnel.
+pub fn is_encrypted(state: &State) -> bool {
+    state.cluster().is_some_and(|cluster| cluster.is_encrypted())
+}
+
 /// The time between the end of a task and the start of its replacement.
 pub fn restart_delay(policy: &RestartPolicy) -> Duration {
     policy.delay_ns.map_or(RESTART_DELAY, duration)

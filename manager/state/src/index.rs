@@ -274,10 +274,11 @@ impl State {
     }
 }
 
-pub(crate) fn node_keys(node: &Node) -> [NodeKey; 3] {
+pub(crate) fn node_keys(node: &Node) -> [NodeKey; 4] {
     let description = node.description();
     [
-        NodeKey::address(&description.data_path_address),
+        NodeKey::address(&node.call_address()),
+        NodeKey::Indirect(node.is_indirect()),
         NodeKey::Hostname(description.hostname.to_ascii_lowercase()),
         NodeKey::Tunnel(description.tunnel_key.to_vec()),
     ]

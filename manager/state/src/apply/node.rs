@@ -30,6 +30,10 @@ impl State {
         if let Some(role) = wanted.certificate_role {
             new.certificate_role = role;
         }
+        new.tunnel_number = wanted.tunnel_number.unwrap_or(old.tunnel_number);
+        new.reachability = wanted.reachability.unwrap_or(old.reachability);
+        new.relays.extend(wanted.relays.clone());
+        new.relays.retain(|_, relay| !relay.is_empty());
         if wanted.clear_manager {
             new.manager = None;
         }

@@ -50,6 +50,7 @@ pub(crate) enum NodeKey {
     /// In lower case.
     Hostname(String),
     Tunnel(Vec<u8>),
+    Indirect(bool),
 }
 
 impl NodeKey {
@@ -252,7 +253,7 @@ impl State {
         self.index.managers.values()
     }
 
-    /// The nodes with this data path address in any notation, by id.
+    /// The nodes with this [`Node::call_address`] in any notation, by id.
     pub fn nodes_at(&self, address: &str) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes_with(NodeKey::address(address))
     }
@@ -265,6 +266,11 @@ impl State {
     /// The nodes with this public key for encrypted networks, by id.
     pub fn nodes_with_tunnel_key(&self, key: &[u8]) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes_with(NodeKey::Tunnel(key.to_vec()))
+    }
+
+    /// The nodes for which [`Node::is_indirect`] is true, by id.
+    pub fn indirect_nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
+        self.nodes_with(NodeKey::Indirect(true))
     }
 
     fn nodes_with(&self, wanted: NodeKey) -> impl Iterator<Item = &Arc<Node>> {
