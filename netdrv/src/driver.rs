@@ -20,12 +20,13 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::Config;
 use crate::error::{Error, Result};
 use crate::firewall::{self, Firewall, Obstacle};
+use crate::path_test::PathTest;
 use crate::paths::{self, NarrowPaths};
 use crate::peer_probe::PeerProbe;
 use crate::pins::{self, Opened, Opening, OpeningGuard, Pins};
 use crate::reconcile::{Outcome, Reconciler, Resync};
 use crate::status::Status;
-use crate::tunnel::Tunnel;
+use crate::tunnel::{BlockedPeers, Tunnel, TunnelSockets};
 
 /// The waits after failed rounds. Each is twice as long as the one before, up to [`RETRY_MAX`].
 const RETRY_BACKOFF: ExponentialBuilder =
@@ -60,6 +61,8 @@ struct Inner {
     desired: watch::Receiver<Arc<Desired>>,
     pins: Pins,
     opening: Opening,
+    sockets: TunnelSockets,
+    blocked: watch::Receiver<BlockedPeers>,
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -103,11 +106,17 @@ impl Driver {
         let listeners = Arc::new(Notify::new());
         let firewall = firewall.run(desired.clone(), (status_rx.clone(), listeners.clone()), found);
         let firewall = AbortOnDropHandle::new(tokio::spawn(firewall));
-        let resets = crate::resets::watch(desired.clone(), status_rx.clone(), pins.clone());
+        let (namespace, blocked) = match &reconciler.tunnel {
+            Some(tunnel) => (tunnel.namespace.subscribe(), tunnel.blocked.clone()),
+            None => (watch::channel(None).1, watch::channel(None).1),
+        };
+        let sockets = TunnelSockets { namespace, desired: desired.clone() };
+        let resets = crate::resets::watch(desired.clone(), status_rx.clone(), pins.clone(), sockets.clone());
         let resets = AbortOnDropHandle::new(tokio::spawn(resets));
         let rounds = run(reconciler, (desired.clone(), measured), incoming, status, config.verify);
         let task = Mutex::new(Some(tokio::spawn(rounds.map(|()| drop((firewall, resets))))));
-        let inner = Inner { requests, status: status_rx, obstacle, listeners, desired, pins, opening, task };
+        let inner =
+            Inner { requests, status: status_rx, obstacle, listeners, desired, pins, opening, sockets, blocked, task };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -115,6 +124,18 @@ impl Driver {
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Arc<Status>> {
         self.inner.status.clone()
+    }
+
+    /// Opens connections through the tunnel.
+    #[must_use]
+    pub fn tunnel_sockets(&self) -> TunnelSockets {
+        self.inner.sockets.clone()
+    }
+
+    /// The peers to which the tunnel has no working direct path.
+    #[must_use]
+    pub fn blocked_peers(&self) -> watch::Receiver<BlockedPeers> {
+        self.inner.blocked.clone()
     }
 
     /// Call when the router may have opened or closed its ports, so that the firewall follows.
@@ -138,6 +159,12 @@ impl Driver {
     #[must_use]
     pub fn peer_probe(&self) -> PeerProbe {
         PeerProbe::new(self.inner.desired.clone(), self.inner.pins.clone())
+    }
+
+    /// Tests the paths to other nodes on demand.
+    #[must_use]
+    pub fn path_test(&self) -> PathTest {
+        PathTest::new(self.inner.desired.clone(), self.inner.pins.clone())
     }
 
     /// Opens the namespace of a sandbox, and creates it if it doesn't exist. Returns the path where it is pinned. The

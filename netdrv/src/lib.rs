@@ -20,6 +20,7 @@ mod gateway;
 mod machine_probe;
 mod observe;
 mod open_namespace;
+mod path_test;
 mod paths;
 mod peer_probe;
 mod pins;
@@ -38,6 +39,7 @@ pub use bridges::links_of_others;
 pub use driver::Driver;
 pub use error::{Error, Result};
 pub use machine_probe::probe_machines;
+pub use path_test::{PathMetrics, PathTest};
 pub use peer_probe::{PeerProbe, SilentPeers};
 pub use skep_net_kernel::ns::{Error as NamespaceError, Namespace};
 pub use skep_net_plan as plan;
@@ -48,7 +50,7 @@ pub use skep_net_plan::{
 pub use skep_resolver::{Host as ResolverHost, PROXY_OWNER};
 pub use skep_tunnel::Key;
 pub use status::{SandboxState, Status};
-pub use tunnel::Encryption;
+pub use tunnel::{BlockedPeers, Encryption, TunnelSockets};
 pub use vlan::parts as vlan_parts;
 
 /// Paths and names for a driver.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use skep_net_plan::NODE_PORT;
-use tokio::net::TcpStream;
+
+use crate::tunnel::TunnelSockets;
 
 /// How long a machine may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -15,12 +16,16 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_PARALLEL: usize = 32;
 
 /// Whether a machine answers at each of these addresses. Refusing the connection is an answer, too.
-pub async fn probe_machines(addresses: Vec<IpAddr>) -> BTreeMap<IpAddr, bool> {
-    futures::stream::iter(addresses).map(probe).buffer_unordered(MAX_PARALLEL).collect().await
+pub async fn probe_machines(sockets: &TunnelSockets, addresses: Vec<IpAddr>) -> BTreeMap<IpAddr, bool> {
+    futures::stream::iter(addresses)
+        .map(|address| probe(sockets, address))
+        .buffer_unordered(MAX_PARALLEL)
+        .collect()
+        .await
 }
 
-async fn probe(address: IpAddr) -> (IpAddr, bool) {
-    let connect = TcpStream::connect(SocketAddr::new(address, NODE_PORT));
+async fn probe(sockets: &TunnelSockets, address: IpAddr) -> (IpAddr, bool) {
+    let connect = sockets.connect(SocketAddr::new(address, NODE_PORT));
     let answers = match tokio::time::timeout(ANSWER_TIMEOUT, connect).await {
         Ok(Ok(_)) => true,
         Ok(Err(error)) => error.kind() == ErrorKind::ConnectionRefused,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use skep_net_kernel::link::Handle;
 use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::path::largest_answered;
-use skep_net_plan::{Desired, Network, Overlay};
+use skep_net_plan::{Desired, Network, Overlay, Peer};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
@@ -23,18 +23,39 @@ use crate::pins::Pins;
 /// Delay of the first measurement after the set of nodes changed, because more changes may follow.
 const FIRST_DELAY: Duration = Duration::from_secs(2);
 /// The most nodes that are measured at once. The others follow in the next period.
-const MAX_PARALLEL_PROBES: usize = 64;
+pub(crate) const MAX_PARALLEL_PROBES: usize = 64;
 /// How long the other nodes may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Every node answers packets of this size.
-const SMALL_PACKET: u16 = 64;
+pub(crate) const SMALL_PACKET: u16 = 64;
 /// Bytes that common tunnels add to a packet.
 const TUNNEL_OVERHEADS: [u16; 16] = [8, 12, 20, 24, 28, 40, 50, 58, 60, 70, 80, 100, 120, 150, 200, 250];
 /// Packet sizes that common tunnels leave of an Ethernet packet, for links with a larger MTU.
 const COMMON_SIZES: [u16; 8] = [1450, 1430, 1390, 1370, 1280, 1230, 1000, 526];
 
-/// A path to another node: the node's data-path address, and whether traffic is encrypted.
-type Path = (IpAddr, bool);
+/// A path to another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Path {
+    /// The node's data-path address.
+    pub(crate) address: IpAddr,
+    pub(crate) encrypted: bool,
+    /// Distinguishes nodes behind NAT with the same data-path address.
+    vtep: IpAddr,
+    /// The tunnel address of the relay. A path through another one is measured again.
+    relay: Option<Ipv4Addr>,
+}
+
+impl Path {
+    fn to(desired: &Desired, network: &Overlay, (node_id, peer): (&String, &Peer)) -> Self {
+        let in_tunnel = |id: &String| desired.tunnel.as_ref()?.peers.get(id);
+        Self {
+            address: in_tunnel(node_id).and_then(|peer| peer.endpoint).unwrap_or(peer.underlay),
+            encrypted: network.encrypted,
+            vtep: peer.underlay,
+            relay: in_tunnel(node_id).and_then(|peer| in_tunnel(peer.relay.as_ref()?)).map(|relay| relay.address),
+        }
+    }
+}
 
 /// Paths with a smaller MTU than this node's link: the largest packet of a container that arrives.
 pub(crate) type NarrowPaths = BTreeMap<Path, u32>;
@@ -70,8 +91,8 @@ fn targets(desired: &Desired) -> BTreeMap<Path, (String, Ipv4Addr)> {
     let overlays = desired.networks.values().filter_map(|network| Network::overlay(network));
     let by_ipv4 = overlays.filter(|network| network.ipv6.as_ref().is_none_or(|ipv6| !ipv6.only));
     let on = |network: &Overlay| {
-        let peers = network.peers.values();
-        peers.map(|peer| ((peer.underlay, network.encrypted), (network.id.clone(), peer.balancer))).collect::<Vec<_>>()
+        let target = |(id, peer)| (Path::to(desired, network, (id, peer)), (network.id.clone(), peer.balancer));
+        network.peers.iter().map(target).collect::<Vec<_>>()
     };
     // If nodes share several networks, the last one is used. A network with a configured MTU may hide that the path
     // allows more. With IPv6, outer packets may be fragmented, which hides that the path allows less.
@@ -112,6 +133,17 @@ async fn measure(pins: &Pins, due: &[(Path, (String, Ipv4Addr))]) -> BTreeMap<Pa
 }
 
 async fn measure_on(pins: &Pins, network: &str, addresses: Vec<Ipv4Addr>) -> Result<BTreeMap<Ipv4Addr, MeasuredMtu>> {
+    let (full, largest) = largest_packets(pins, network, addresses).await?;
+    let width = |size: u16| if size == full { MeasuredMtu::Full } else { MeasuredMtu::Smaller(size.into()) };
+    Ok(largest.into_iter().map(|(address, size)| (address, width(size))).collect())
+}
+
+/// The MTU of a network, and the largest packet that each of these balancers answers.
+pub(crate) async fn largest_packets(
+    pins: &Pins,
+    network: &str,
+    addresses: Vec<Ipv4Addr>,
+) -> Result<(u16, BTreeMap<Ipv4Addr, u16>)> {
     let path = pins.balancer(network)?;
     let balancer = spawn_blocking(move || Namespace::open(&path)).await??;
     let bridge = Handle::open(&balancer)?.link("br0").await?;
@@ -123,16 +155,13 @@ async fn measure_on(pins: &Pins, network: &str, addresses: Vec<Ipv4Addr>) -> Res
         )
     };
     let first = ask(addresses, vec![SMALL_PACKET, full]).await?;
-    let (wide, others): (BTreeMap<_, _>, BTreeMap<_, _>) = first.into_iter().partition(|(_, size)| *size == full);
-    let mut widths: BTreeMap<Ipv4Addr, MeasuredMtu> =
-        wide.into_keys().map(|address| (address, MeasuredMtu::Full)).collect();
+    let (mut largest, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        first.into_iter().partition(|(_, size)| *size == full);
     if !others.is_empty() {
         // The full size is tried again, because a single packet may have been lost.
-        for (address, size) in ask(others.into_keys().collect(), sizes(full)).await? {
-            widths.insert(address, if size == full { MeasuredMtu::Full } else { MeasuredMtu::Smaller(size.into()) });
-        }
+        largest.extend(ask(others.into_keys().collect(), sizes(full)).await?);
     }
-    Ok(widths)
+    Ok((full, largest))
 }
 
 /// The sizes to try if packets of the full size don't arrive.
@@ -152,7 +181,7 @@ fn update(
 ) -> bool {
     let before = held.clone();
     held.retain(|path, _| paths.contains_key(path));
-    for (path @ (address, _), width) in measured {
+    for (path @ Path { address, .. }, width) in measured {
         match width {
             MeasuredMtu::Full => drop(held.remove(path)),
             MeasuredMtu::Smaller(size) => {
@@ -172,7 +201,7 @@ pub(crate) fn limits(desired: &Desired, narrow_paths: &NarrowPaths) -> BTreeMap<
     }
     let overlays = desired.networks.values().filter_map(|network| Network::overlay(network));
     let smallest = |network: &Overlay| {
-        let sizes = network.peers.values().filter_map(|peer| narrow_paths.get(&(peer.underlay, network.encrypted)));
+        let sizes = network.peers.iter().filter_map(|peer| narrow_paths.get(&Path::to(desired, network, peer)));
         Some((network.id.clone(), *sizes.min()?))
     };
     overlays.filter_map(smallest).collect()
@@ -183,7 +212,8 @@ mod tests {
     use super::*;
 
     fn path(last: u8) -> Path {
-        (Ipv4Addr::new(192, 0, 2, last).into(), false)
+        let address = Ipv4Addr::new(192, 0, 2, last).into();
+        Path { address, encrypted: false, vtep: address, relay: None }
     }
 
     #[test]

@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use skep_net_kernel::ns::Namespace;
 use skep_net_plan::{
-    Config as Names, Desired, Facts, FrontendKey, Link, LinkKind, NamespaceId, Network, NodePlan, ObservedState, Op,
-    Planner, Slots, Step, diff, outer_size,
+    Config as Names, Desired, Encapsulation, Facts, FrontendKey, Link, LinkKind, NamespaceId, Network, NodePlan,
+    ObservedState, Op, Planner, Slots, Step, diff,
 };
 
 use flushes::Flushes;
@@ -166,9 +166,10 @@ impl Reconciler {
 
     /// Stores the measured paths.
     pub(crate) fn set_narrow_paths(&mut self, narrow_paths: NarrowPaths) {
-        let sizes = narrow_paths.iter().map(|((address, _), size)| (*address, *size));
+        let sizes = narrow_paths.iter().map(|(path, size)| (path.address, *size));
         self.status.narrow_paths = sizes.collect();
-        let outer = narrow_paths.iter().map(|((address, encrypted), size)| outer_size(*size, *address, *encrypted));
+        let encapsulation = Encapsulation::of(&self.desired);
+        let outer = narrow_paths.iter().map(|(path, size)| encapsulation.outer_size(*size, path.encrypted));
         self.status.path_mtu = outer.min();
         self.kernel.narrow_paths = narrow_paths;
     }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::machine_probe::probe_machines;
 use crate::pins::Pins;
 use crate::status::Status;
+use crate::tunnel::TunnelSockets;
 
 /// How often a client that does not answer is challenged, and the time between. Linux answers twice a second at most.
 const ATTEMPTS: usize = 4;
@@ -39,13 +40,14 @@ pub(crate) async fn watch(
     mut desired: watch::Receiver<Arc<Desired>>,
     mut status: watch::Receiver<Arc<Status>>,
     pins: Pins,
+    sockets: TunnelSockets,
 ) {
     let mut known = BTreeMap::<String, Addresses>::new();
     let (mut schedule, started) = (ResetSchedule::default(), Instant::now());
     loop {
         let current = Arc::clone(&desired.borrow_and_update());
         // A reset can't be undone, and the managers' verdict may be outdated.
-        for (machine, answers) in probe_machines(schedule.set_lost(lost::machines(&current))).await {
+        for (machine, answers) in probe_machines(&sockets, schedule.set_lost(lost::machines(&current))).await {
             schedule.probed(machine, answers, started.elapsed());
         }
         let now = started.elapsed();

@@ -10,6 +10,7 @@
 pub mod clock;
 pub mod conntrack;
 pub mod disk;
+pub mod echo;
 pub mod inherited;
 pub mod ipvs;
 pub mod link;

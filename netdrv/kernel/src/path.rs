@@ -1,8 +1,9 @@
-//! Measures path MTUs: sends ICMP echo requests of several sizes with the "don't fragment" flag, and checks which ones
-//! are answered.
+//! Measures path MTUs and round-trip times: sends ICMP echo requests of several sizes with the "don't fragment" flag,
+//! and checks which ones are answered.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
@@ -23,6 +24,15 @@ const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
 /// The most packets that are read after the timeout, so that a flood does not prolong the wait.
 const MAX_LATE_READS: usize = 256;
 
+/// What an address has answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Answer {
+    /// The largest packet, in bytes.
+    pub size: u16,
+    /// The time from the first request to the first answer.
+    pub round_trip: Duration,
+}
+
 /// For each address, the largest of `sizes` (complete IP packets, in bytes) that it answers within `timeout`. Addresses
 /// without an answer are left out. Blocks the calling thread.
 ///
@@ -34,44 +44,92 @@ pub fn largest_answered(
     sizes: &[u16],
     timeout: Duration,
 ) -> Result<BTreeMap<Ipv4Addr, u16>> {
-    let open = || {
+    let answers = echo(namespace, addresses, sizes, timeout)?;
+    Ok(answers.into_iter().map(|(address, answer)| (address, answer.size)).collect())
+}
+
+/// Like [`largest_answered`], with the round-trip times.
+///
+/// # Errors
+/// The namespace can't be entered, or raw sockets are not allowed.
+pub fn echo(
+    namespace: &Namespace,
+    addresses: &[Ipv4Addr],
+    sizes: &[u16],
+    timeout: Duration,
+) -> Result<BTreeMap<Ipv4Addr, Answer>> {
+    let mut exchange = Exchange::open(namespace, sizes)?;
+    for address in addresses {
+        exchange.send(*address, sizes);
+        // An answer that waited for the other requests would have a longer round trip.
+        exchange.receive(Instant::now());
+    }
+    exchange.receive(Instant::now() + timeout);
+    Ok(exchange.answers)
+}
+
+/// The requests of one call, and their answers.
+struct Exchange {
+    sender: OwnedFd,
+    receiver: OwnedFd,
+    /// Distinguishes these requests from those of other programs, and of other calls at the same time.
+    id: u16,
+    buffer: Vec<u8>,
+    sent_at: BTreeMap<Ipv4Addr, Instant>,
+    /// The number of requests without an answer.
+    missing: usize,
+    answers: BTreeMap<Ipv4Addr, Answer>,
+}
+
+impl Exchange {
+    fn open(namespace: &Namespace, sizes: &[u16]) -> Result<Self> {
+        static CALLS: AtomicU16 = AtomicU16::new(0);
         let raw = |protocol| socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol));
         // With protocol RAW, the program writes the IP header.
-        Ok::<_, Errno>((raw(ipproto::RAW)?, raw(ipproto::ICMP)?))
-    };
-    let (sender, receiver) = namespace.run(open)?.map_err(os_errno("open sockets for ICMP"))?;
-    // Distinguishes these requests from those of other programs, and of other calls at the same time.
-    static CALLS: AtomicU16 = AtomicU16::new(0);
-    let process = u16::try_from(std::process::id() & 0xffff).unwrap_or_default();
-    let id = process.wrapping_add(CALLS.fetch_add(1, Ordering::Relaxed));
-    for address in addresses {
+        let open = move || Ok::<_, Errno>((raw(ipproto::RAW)?, raw(ipproto::ICMP)?));
+        let (sender, receiver) = namespace.run(open)?.map_err(os_errno("open sockets for ICMP"))?;
+        let process = u16::try_from(std::process::id() & 0xffff).unwrap_or_default();
+        let id = process.wrapping_add(CALLS.fetch_add(1, Ordering::Relaxed));
+        let buffer = vec![0; sizes.iter().copied().map(usize::from).fold(HEADERS, usize::max)];
+        Ok(Self { sender, receiver, id, buffer, sent_at: BTreeMap::new(), missing: 0, answers: BTreeMap::new() })
+    }
+
+    fn send(&mut self, to: Ipv4Addr, sizes: &[u16]) {
+        self.sent_at.insert(to, Instant::now());
+        self.missing += sizes.len();
         for size in sizes {
             // Fails if the packet is too large for the link. Then there is no answer, which is the correct result.
-            let _ = sendto(&sender, &request(*address, *size, id), SendFlags::empty(), &SocketAddrV4::new(*address, 0));
+            let _ = sendto(&self.sender, &request(to, *size, self.id), SendFlags::empty(), &SocketAddrV4::new(to, 0));
         }
     }
-    let (mut found, until) = (BTreeMap::new(), Instant::now() + timeout);
-    let largest_request = sizes.iter().copied().map(usize::from).fold(HEADERS, usize::max);
-    let (mut buffer, mut missing, mut late_reads) = (vec![0; largest_request], addresses.len() * sizes.len(), 0);
-    while missing > 0 && late_reads < MAX_LATE_READS {
-        // Answers that have arrived count also after the timeout: this thread may have waited for a CPU.
-        let left = until.saturating_duration_since(Instant::now());
-        let waits = !left.is_zero() && set_socket_timeout(&receiver, Timeout::Recv, Some(left)).is_ok();
-        late_reads += usize::from(!waits);
-        let flags = if waits { RecvFlags::empty() } else { RecvFlags::DONTWAIT };
-        let length = match recv(&receiver, buffer.as_mut_slice(), flags) {
-            Ok((length, _)) => length,
-            Err(Errno::INTR) => continue,
-            Err(_) => break,
+
+    /// Reads answers until none is missing, or none has arrived at the time `until`.
+    fn receive(&mut self, until: Instant) {
+        let mut late_reads = 0;
+        while self.missing > 0 && late_reads < MAX_LATE_READS {
+            // Answers that have arrived count also after the timeout: this thread may have waited for a CPU.
+            let left = until.saturating_duration_since(Instant::now());
+            let waits = !left.is_zero() && set_socket_timeout(&self.receiver, Timeout::Recv, Some(left)).is_ok();
+            late_reads += usize::from(!waits);
+            let flags = if waits { RecvFlags::empty() } else { RecvFlags::DONTWAIT };
+            match recv(&self.receiver, self.buffer.as_mut_slice(), flags) {
+                Ok((length, _)) => self.record(length),
+                Err(Errno::INTR) => {}
+                Err(_) => break,
+            }
+        }
+    }
+
+    /// Stores the packet in the buffer, if it answers one of the requests.
+    fn record(&mut self, length: usize) {
+        let Some((from, size)) = self.buffer.get(..length).and_then(|packet| parse_answer(packet, self.id)) else {
+            return;
         };
-        let answer = buffer.get(..length).and_then(|packet| parse_answer(packet, id));
-        if let Some((address, size)) = answer.filter(|(address, _)| addresses.contains(address)) {
-            let largest: &mut u16 = found.entry(address).or_default();
-            *largest = size.max(*largest);
-            missing -= 1;
-        }
+        let Some(sent_at) = self.sent_at.get(&from) else { return };
+        let answer = self.answers.entry(from).or_insert(Answer { size, round_trip: sent_at.elapsed() });
+        answer.size = answer.size.max(size);
+        self.missing -= 1;
     }
-    Ok(found)
 }
 
 /// An echo request. The kernel completes the IP header.

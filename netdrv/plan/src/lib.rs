@@ -22,14 +22,14 @@ mod slots;
 pub mod sysctl;
 
 pub use build::{
-    Balancing, Config, DNS_ADDRESS, DNS_PORT, Facts, NodePlan, PlannedNamespace, Planner, allocated_at,
-    is_confined_entry, may_forward_dns, outer_size, plan, tunnel_mtu,
+    Balancing, Config, DNS_ADDRESS, DNS_PORT, Encapsulation, Facts, NodePlan, PlannedNamespace, Planner, allocated_at,
+    is_confined_entry, may_forward_dns, plan,
 };
 pub use desired::{
     Attachment, BoundPort, Bridge, BridgeLink, Callers, ConfinedSandbox, Desired, Direct, Endpoint, HostPort, Ipv6,
     IpvlanMode, MacvlanMode, NODE_PORT, Naming, Network, NodePort, Nodes, Overlay, Peer, Protocol, PublishedPort,
     ROUTER_PORTS, ROUTER_USER, Reached, RouterAccess, Routing, Sandbox, Service, ServiceNetwork, Sharing,
-    SourceAddress, Sources, Underlay, Upstream,
+    SourceAddress, Sources, Tunnel, TunnelPeer, Underlay, Upstream,
 };
 pub use diff::{Op, Phase, Step, VirtualServiceChange, diff};
 pub use flush::{CalledAddress, Flush, flushes};

@@ -17,6 +17,8 @@ pub(crate) enum OwnerId {
     Sandbox(String),
     /// A service, by id.
     Service(String),
+    /// The tunnel of the encrypted data path.
+    Tunnel,
 }
 
 /// Values by key and owner, and the keys that changed since [`OwnerMap::take_changed`].

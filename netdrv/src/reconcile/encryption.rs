@@ -6,23 +6,24 @@ use super::Reconciler;
 use crate::apply::Failure;
 use crate::error::Result;
 use crate::pins;
-use crate::tunnel::{encrypted, settings};
+use crate::tunnel::settings;
 
 impl Reconciler {
-    /// Opens the namespace that sends the VXLAN packets of encrypted networks, or removes it if there are no such
-    /// networks.
+    /// Opens the namespace that sends the VXLAN packets of encrypted networks, or removes it if it is not needed.
     pub(super) async fn open_tunnel(&mut self) -> Result<()> {
-        let wanted = encrypted(&self.desired).next().is_some();
+        let wanted = self.desired.needs_tunnel();
         // Without encryption settings, encrypted networks were removed from the desired state.
         let Some(tunnel) = &mut self.tunnel else { return Ok(()) };
         let open = self.open_namespaces.contains_key(&NamespaceId::Tunnel);
         if wanted && !open {
-            let opened = pins::open_or_create(tunnel.namespace.clone()).await?;
+            let opened = pins::open_or_create(tunnel.pin.clone()).await?;
+            tunnel.namespace.send_replace(Some(opened.netns.namespace.clone()));
             self.open_namespaces.insert(NamespaceId::Tunnel, opened.netns);
-        } else if !wanted && (open || tunnel.namespace.exists()) {
+        } else if !wanted && (open || tunnel.pin.exists()) {
+            tunnel.namespace.send_replace(None);
             tunnel.stop().await;
             self.cached.remove(&NamespaceId::Tunnel);
-            pins::remove(tunnel.namespace.clone(), self.open_namespaces.remove(&NamespaceId::Tunnel)).await?;
+            pins::remove(tunnel.pin.clone(), self.open_namespaces.remove(&NamespaceId::Tunnel)).await?;
         }
         Ok(())
     }

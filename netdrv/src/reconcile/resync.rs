@@ -194,8 +194,12 @@ impl Reconciler {
             return known;
         }
         let overlays = self.desired.networks.values().filter_map(|network| network.overlay());
-        let peer = overlays.flat_map(|network| network.peers.values()).map(|peer| peer.underlay).next();
-        // Without another node there are no such packets.
+        let peer = overlays
+            .filter(|network| !network.encrypted)
+            .flat_map(|network| network.peers.values())
+            .map(|peer| peer.underlay)
+            .next();
+        // Without another node on a plain network there are no such packets.
         let (Some(peer), Some(node)) = (peer, self.open_namespaces.get(&NamespaceId::Host)) else { return false };
         let needed = firewall::needs_tracked_vxlan(&node.namespace, peer, self.desired.underlay.port).await;
         // A firewall that is being reloaded can't be read. Tracked packets pass each kind.

@@ -1,7 +1,9 @@
 //! The daemon's side: starts the tunnel's process or finds that of an earlier daemon, sends it the configuration, and
 //! replaces it if it ends, freezes, or runs another binary.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -17,6 +19,7 @@ use tokio_util::codec::{Framed, LinesCodec};
 
 use crate::process::{MAX_LINE, SOCKET};
 use crate::settings::{ControlMessage, Settings, TunnelResponse};
+use crate::tunnel::ENDPOINTS;
 
 /// The running binary, also after its file was replaced.
 const BINARY: &str = "/proc/self/exe";
@@ -31,13 +34,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// The process does not start.
-    #[error("the process for encrypted networks can't be started: {0}")]
+    #[error("the tunnel process can't be started: {0}")]
     Start(String),
     /// The process does not answer.
-    #[error("the process for encrypted networks is not responding")]
+    #[error("the tunnel process is not responding")]
     Silent,
     /// The process can't apply the configuration.
-    #[error("this node can't encrypt networks: {0}")]
+    #[error("the encrypted tunnel can't be set up: {0}")]
     Refused(String),
 }
 
@@ -58,19 +61,21 @@ impl Client {
         Self { directory, process: None, confirmed: None }
     }
 
-    /// Makes sure that a healthy process has this configuration. If the process has it already, this is a ping.
+    /// Makes sure that a healthy process has this configuration. If the process has it already, this is a ping. Returns
+    /// the tunnel addresses of the peers without a working direct path.
     ///
     /// # Errors
     /// No process starts, answers, or can apply the configuration.
-    pub async fn ensure(&mut self, settings: &Settings) -> Result<(), Error> {
-        if let Some(process) = &mut self.process
-            && !process.is_responsive().await
-        {
-            tracing::warn!("the process for encrypted networks ended or froze; starting another one");
-            self.kill().await;
-        }
-        if self.confirmed.as_ref() == Some(settings) {
-            return Ok(());
+    pub async fn ensure(&mut self, settings: &Settings) -> Result<BTreeSet<IpAddr>, Error> {
+        if let Some(process) = &mut self.process {
+            match process.ping().await {
+                Some(blocked) if self.confirmed.as_ref() == Some(settings) => return Ok(blocked),
+                Some(_) => {}
+                None => {
+                    tracing::warn!("the tunnel process ended or froze; starting another one");
+                    self.kill().await;
+                }
+            }
         }
         self.confirmed = None;
         let mut answer = self.send(settings).await?;
@@ -79,11 +84,15 @@ impl Client {
             answer = self.send(settings).await?;
         }
         match answer {
-            TunnelResponse::Done => {
+            TunnelResponse::Done(blocked) => {
                 self.confirmed = Some(settings.clone());
-                Ok(())
+                Ok(blocked)
             }
-            TunnelResponse::Failed(why) => Err(Error::Refused(why)),
+            TunnelResponse::Failed(why) => {
+                // It may have applied a part of the settings.
+                self.kill().await;
+                Err(Error::Refused(why))
+            }
             TunnelResponse::Differs => Err(Error::Silent),
         }
     }
@@ -103,10 +112,10 @@ impl Client {
             self.process = TunnelProcess::connect(&self.directory).await.ok();
         }
         if let Some(process) = &mut self.process {
-            // It removes the link of the kernel's WireGuard, which would keep the port until its namespace is gone.
             let _ = timeout(PING_TIMEOUT, process.ask(&ControlMessage::Stop)).await;
         }
         self.kill().await;
+        let _ = std::fs::remove_file(self.directory.join(ENDPOINTS));
     }
 
     async fn kill(&mut self) {
@@ -142,10 +151,10 @@ struct TunnelProcess {
 impl TunnelProcess {
     async fn find_or_start(directory: &Path) -> Result<Self, Error> {
         if let Ok(mut found) = Self::connect(directory).await {
-            if found.runs_this_binary() && found.is_responsive().await {
+            if found.runs_this_binary() && found.ping().await.is_some() {
                 return Ok(found);
             }
-            tracing::info!("the process for encrypted networks runs another binary, or is frozen; replacing it");
+            tracing::info!("the tunnel process runs another binary, or is frozen; replacing it");
             found.kill().await;
         }
         let mut command = tokio::process::Command::new(BINARY);
@@ -181,8 +190,8 @@ impl TunnelProcess {
         identity(&format!("/proc/{}/exe", self.pid)) == identity(BINARY)
     }
 
-    /// Whether it answers a ping. On a busy machine that may take long, and a new process would be no faster.
-    async fn is_responsive(&mut self) -> bool {
+    /// `None`: it does not answer. On a busy machine an answer may take long, and a new process would be no faster.
+    async fn ping(&mut self) -> Option<BTreeSet<IpAddr>> {
         let (pid, deadline) = (self.pid, Instant::now() + RESPONSE_TIMEOUT);
         let frozen = async {
             // One check is not enough: it may have answered just before.
@@ -197,8 +206,11 @@ impl TunnelProcess {
         };
         tokio::select! {
             biased;
-            answer = self.ask(&ControlMessage::Ping) => answer.is_ok(),
-            () = frozen => false,
+            answer = self.ask(&ControlMessage::Ping) => match answer {
+                Ok(TunnelResponse::Done(blocked)) => Some(blocked),
+                _ => None,
+            },
+            () = frozen => None,
         }
     }
 

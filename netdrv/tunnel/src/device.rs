@@ -2,9 +2,8 @@
 //! in the node's namespace. There is one thread for each direction. Each system call reads or writes many packets.
 
 use std::io::{self, IoSliceMut};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::fd::AsFd;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,9 +18,11 @@ use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::rtnl;
 use skep_net_kernel::tap::{Tap, VirtioHeader};
 
+use crate::endpoints::Endpoints;
 use crate::gso::{Coalescer, MAX_PACKET, segment_packet};
-use crate::peers::{Peers, Remote};
-use crate::settings::Own;
+use crate::peers::{Endpoint, Peers, Remote};
+use crate::routes::Changes;
+use crate::settings::{Own, probe_address};
 
 /// Name of the tunnel's link.
 pub(crate) const LINK: &str = "tunnel";
@@ -31,8 +32,6 @@ const RECEIVE_BUFFER: usize = 8 << 20;
 const MAX_OVERHEAD: usize = 160;
 /// Number of buffers for one receive call.
 const RECEIVE_BUFFERS: usize = 4;
-/// Interval at which the timers of all sessions are updated.
-const TIMER_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait if the socket's send buffer is full.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -41,18 +40,18 @@ pub(crate) struct Device {
     link: Tap,
     socket: UdpSocket,
     state: UdpSocketState,
-    pub(crate) peers: Peers,
+    peers: Peers,
 }
 
 /// Creates the link, opens the port and starts the threads. They end with the process.
-pub(crate) async fn start(namespace: &Path, own: &Own) -> Result<Arc<Device>> {
-    let any = if own.address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { IpAddr::from(Ipv6Addr::UNSPECIFIED) };
+pub(crate) async fn start(namespace: &Namespace, own: &Own) -> Result<Arc<Device>> {
+    let any = if own.endpoint.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { IpAddr::from(Ipv6Addr::UNSPECIFIED) };
     let socket = UdpSocket::bind((any, own.port)).with_context(|| format!("UDP port {}", own.port))?;
     let state = UdpSocketState::new((&socket).into())?;
     // The limit for unprivileged programs (`net.core.rmem_max`) is too small for this traffic.
     set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER)?;
     let device = Arc::new(Device { link: create_link(namespace, own).await?, socket, state, peers: Peers::new(own) });
-    for (name, work) in [("out", outgoing as fn(&Device)), ("in", incoming), ("timers", timers)] {
+    for (name, work) in [("out", outgoing as fn(&Device)), ("in", incoming)] {
         let device = Arc::clone(&device);
         std::thread::Builder::new().name(name.to_owned()).spawn(move || work(&device))?;
     }
@@ -60,16 +59,15 @@ pub(crate) async fn start(namespace: &Path, own: &Own) -> Result<Arc<Device>> {
 }
 
 /// Creates the link in the tunnel's namespace.
-async fn create_link(namespace: &Path, own: &Own) -> Result<Tap> {
-    let namespace = Namespace::open(namespace)?;
-    let link = Tap::create(&namespace, LINK).context("load the kernel module tun")?;
+async fn create_link(namespace: &Namespace, own: &Own) -> Result<Tap> {
+    let link = Tap::create(namespace, LINK).context("load the kernel module tun")?;
     // Without ARP, the kernel uses the link's own Ethernet address for all destinations.
     let settings = LinkUnspec::new_with_name(LINK).address(Tap::MAC.0.to_vec()).arp(false);
-    configure_link(&namespace, settings, own).await?;
+    configure_link(namespace, settings, own).await?;
     Ok(link)
 }
 
-/// Sets the link up with these `settings`, the node's address and the default route of the namespace.
+/// Sets the link up with these `settings`, the node's addresses and the default route of the namespace.
 pub(crate) async fn configure_link(
     namespace: &Namespace,
     settings: LinkMessageBuilder<LinkUnspec>,
@@ -93,6 +91,11 @@ pub(crate) async fn configure_link(
             RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index).build()
         };
         address.execute().await.with_context(|| format!("add address {} to the tunnel's link", own.address))?;
+        // The kernel takes the first address as the source of connections.
+        if let Some(probe) = probe_address(own.address) {
+            let added = handle.address().add(index, probe.into(), 32).execute().await;
+            added.with_context(|| format!("add address {probe} to the tunnel's link"))?;
+        }
         handle.route().add(route).execute().await.context("add the default route to the tunnel's link")
     })
     .await
@@ -105,15 +108,46 @@ fn wait(fd: impl AsFd, what: PollFlags, within: Option<Duration>) -> bool {
 }
 
 impl Device {
+    /// Changes peers. A new one gets a handshake at once: it may still use a session of the previous process, and would
+    /// notice that only after 15 seconds.
+    pub(crate) fn apply(&self, changes: &Changes) {
+        let mut datagram = [0; MAX_OVERHEAD];
+        for remote in changes.iter().filter_map(|(key, change)| self.peers.apply(key, change)) {
+            let initiation = remote.tunnel().format_handshake_initiation(&mut datagram, false);
+            self.send_message(&remote, &initiation);
+        }
+    }
+
+    /// Repeats lost handshakes, and renews sessions before their keys expire. Call once a second.
+    pub(crate) fn update_timers(&self) {
+        let mut datagram = [0; MAX_OVERHEAD];
+        self.peers.limiter.reset_count();
+        for remote in self.peers.all() {
+            let due = remote.tunnel().update_timers(&mut datagram);
+            self.send_message(&remote, &due);
+        }
+    }
+
+    pub(crate) fn endpoints(&self) -> Endpoints {
+        self.peers.all().iter().filter_map(|remote| Some((remote.key, remote.endpoint()?.remote))).collect()
+    }
+
+    fn send_message(&self, to: &Remote, message: &TunnResult<'_>) {
+        if let TunnResult::WriteToNetwork(datagram) = message {
+            self.send(to.endpoint(), datagram, datagram.len());
+        }
+    }
+
     /// Writes a packet to the link. If that fails, the packet is dropped.
     fn receive(&self, packet: &[u8]) {
         let _ = self.link.write(packet);
     }
 
     /// Sends datagrams of `size` bytes; the last one may be shorter. Datagrams that can't be sent are dropped.
-    fn send(&self, to: SocketAddr, contents: &[u8], size: usize) {
+    fn send(&self, to: Option<Endpoint>, contents: &[u8], size: usize) {
+        let Some(to) = to else { return };
         let segment_size = (size < contents.len()).then_some(size);
-        let transmit = Transmit { destination: to, ecn: None, contents, segment_size, src_ip: None };
+        let transmit = Transmit { destination: to.remote, ecn: None, contents, segment_size, src_ip: to.local };
         while let Err(error) = self.state.try_send((&self.socket).into(), &transmit) {
             let full = error.kind() == io::ErrorKind::WouldBlock;
             if !full || !wait(&self.socket, PollFlags::OUT, Some(SEND_TIMEOUT)) {
@@ -137,18 +171,18 @@ struct Batch {
 impl Batch {
     fn flush(&mut self, device: &Device) {
         if let Some(to) = self.to.as_ref().filter(|_| self.used > 0) {
-            device.send(to.endpoint, &self.contents[..self.used], self.size);
+            device.send(to.endpoint(), &self.contents[..self.used], self.size);
         }
         (self.used, self.size, self.count, self.closed) = (0, 0, 0, false);
     }
 
     fn add(&mut self, device: &Device, packet: &[u8]) {
         let Some(address) = Tunn::dst_address(packet) else { return };
-        if self.to.as_ref().is_none_or(|to| to.address != address) {
+        let Some(to) = device.peers.at(address) else { return };
+        if self.to.as_ref().is_none_or(|current| !Arc::ptr_eq(current, &to)) {
             self.flush(device);
-            self.to = device.peers.at(address);
+            self.to = Some(Arc::clone(&to));
         }
-        let Some(to) = self.to.clone() else { return };
         let max_count = device.state.max_gso_segments();
         if self.closed || self.count >= max_count || self.used + packet.len() + MAX_OVERHEAD > self.contents.len() {
             self.flush(device);
@@ -160,7 +194,7 @@ impl Batch {
         if self.used > 0 && length > self.size {
             // All others are shorter, so this datagram starts a new batch.
             let used = self.used;
-            device.send(to.endpoint, &self.contents[..used], self.size);
+            device.send(to.endpoint(), &self.contents[..used], self.size);
             self.contents.copy_within(used..used + length, 0);
             (self.used, self.size, self.count) = (0, 0, 0);
         }
@@ -187,8 +221,6 @@ fn outgoing(device: &Device) {
             }
         }
         batch.flush(device);
-        // The peer can be removed or replaced before the next packet.
-        batch.to = None;
     }
 }
 
@@ -199,45 +231,40 @@ struct Inbound {
 }
 
 impl Inbound {
-    fn take(&mut self, device: &Device, datagram: &[u8], from: SocketAddr) {
+    fn take(&mut self, device: &Device, datagram: &[u8], from: Endpoint) {
+        let source = Some(from.remote.ip());
         // Drops forged handshakes before the expensive key agreement.
-        let packet = match device.peers.limiter.verify_packet(Some(from.ip()), datagram, &mut self.packet) {
+        let packet = match device.peers.limiter.verify_packet(source, datagram, &mut self.packet) {
             Ok(packet) => packet,
-            Err(TunnResult::WriteToNetwork(cookie)) => return device.send(from, cookie, cookie.len()),
+            Err(TunnResult::WriteToNetwork(cookie)) => return device.send(Some(from), cookie, cookie.len()),
             Err(_) => return,
         };
-        let is_data = matches!(packet, Packet::PacketData(_));
-        let Some(sender) = device.peers.sender(packet) else {
-            let known = device.peers.at(from.ip()).filter(|_| is_data);
-            return known.iter().for_each(|sender| self.start_handshake(device, sender, &mut sender.tunnel()));
-        };
+        // Anybody who has seen a handshake can make a valid cookie for it.
+        let proves_sender = !matches!(packet, Packet::PacketCookieReply(_));
+        let Some(sender) = device.peers.sender(packet) else { return };
         let mut tunnel = sender.tunnel();
-        match tunnel.decapsulate(Some(from.ip()), datagram, &mut self.packet) {
-            TunnResult::WriteToTunnelV4(packet, source) if sender.address == source => {
-                self.coalescer.add(packet, |packet| device.receive(packet));
-            }
-            TunnResult::WriteToTunnelV6(packet, source) if sender.address == source => {
-                self.coalescer.add(packet, |packet| device.receive(packet));
-            }
+        let (packet, source) = match tunnel.decapsulate(source, datagram, &mut self.packet) {
+            TunnResult::WriteToTunnelV4(packet, source) => (packet, IpAddr::from(source)),
+            TunnResult::WriteToTunnelV6(packet, source) => (packet, IpAddr::from(source)),
             TunnResult::WriteToNetwork(answer) => {
-                device.send(sender.endpoint, answer, answer.len());
+                device.send(Some(from), answer, answer.len());
+                // Under load, the answer is a cookie, and the handshake was not checked.
+                if matches!(Tunn::parse_incoming_packet(answer), Ok(Packet::PacketCookieReply(_))) {
+                    return;
+                }
+                sender.seen_at(from);
                 // Packets that were queued until the handshake was complete.
                 while let TunnResult::WriteToNetwork(datagram) = tunnel.decapsulate(None, &[], &mut self.packet) {
-                    device.send(sender.endpoint, datagram, datagram.len());
+                    device.send(Some(from), datagram, datagram.len());
                 }
+                return;
             }
-            TunnResult::Err(_) if is_data => self.start_handshake(device, &sender, &mut tunnel),
-            _ => {}
-        }
-    }
-
-    /// Starts a handshake with a node that still uses a session of the previous tunnel process. The node itself would
-    /// start one only after 15 seconds without an answer.
-    fn start_handshake(&mut self, device: &Device, sender: &Remote, tunnel: &mut Tunn) {
-        if tunnel.time_since_last_handshake().is_none()
-            && let TunnResult::WriteToNetwork(datagram) = tunnel.format_handshake_initiation(&mut self.packet, false)
-        {
-            device.send(sender.endpoint, datagram, datagram.len());
+            TunnResult::Done if proves_sender => return sender.seen_at(from),
+            TunnResult::Done | TunnResult::Err(_) => return,
+        };
+        sender.seen_at(from);
+        if device.peers.allows(&sender, source) {
+            self.coalescer.add(packet, |packet| device.receive(packet));
         }
     }
 }
@@ -254,23 +281,9 @@ fn incoming(device: &Device) {
         drop(slices);
         for (buffer, meta) in buffers.iter().zip(&metas).take(count) {
             for datagram in buffer[..meta.len].chunks(meta.stride.max(1)) {
-                inbound.take(device, datagram, meta.addr);
+                inbound.take(device, datagram, Endpoint { remote: meta.addr, local: meta.dst_ip });
             }
         }
         inbound.coalescer.flush(|packet| device.receive(packet));
-    }
-}
-
-/// Renews sessions before their keys expire, after two minutes.
-fn timers(device: &Device) {
-    let mut datagram = vec![0; MAX_OVERHEAD];
-    loop {
-        std::thread::sleep(TIMER_INTERVAL);
-        device.peers.limiter.reset_count();
-        for remote in device.peers.all() {
-            if let TunnResult::WriteToNetwork(packet) = remote.tunnel().update_timers(&mut datagram) {
-                device.send(remote.endpoint, packet, packet.len());
-            }
-        }
     }
 }

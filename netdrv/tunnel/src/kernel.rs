@@ -2,11 +2,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd};
-use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use futures::StreamExt;
-use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use genetlink::GenetlinkHandle;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_generic::GenlMessage;
 use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr, WireguardAttribute, WireguardCmd,
@@ -18,13 +18,18 @@ use skep_net_kernel::rtnl;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::device::{self, LINK};
-use crate::settings::{Own, Peer};
+use crate::endpoints::Endpoints;
+use crate::routes::{Change, Changes};
+use crate::settings::{Own, PublicKey};
 
-/// The WireGuard link of this node, with the peers that are configured on it.
+/// Maximum number of peers in one netlink message, whose size is limited.
+const PEERS_PER_MESSAGE: usize = 100;
+
+/// The WireGuard link of this node.
 pub(crate) struct Kernel {
     namespace: Namespace,
-    port: u16,
-    peers: Vec<Peer>,
+    netlink: GenetlinkHandle,
+    _connection: AbortOnDropHandle<()>,
 }
 
 impl Kernel {
@@ -32,17 +37,24 @@ impl Kernel {
     ///
     /// # Errors
     /// The kernel has no WireGuard, or it refuses the configuration.
-    pub(crate) async fn start(namespace: &Path, own: &Own) -> Result<Self> {
-        let kernel = Self { namespace: Namespace::open(namespace)?, port: own.port, peers: Vec::new() };
+    pub(crate) async fn start(namespace: &Namespace, own: &Own) -> Result<Self> {
+        let runtime = tokio::runtime::Handle::current();
+        let opened = namespace.run(|| {
+            let _context = runtime.enter();
+            genetlink::new_connection()
+        })?;
+        let (connection, netlink, _) = opened.context("open the netlink socket for WireGuard")?;
+        let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+        let kernel = Self { namespace: namespace.clone(), netlink, _connection };
         // The link of an earlier process that was killed still exists.
         kernel.remove().await?;
-        let link = LinkWireguard::new(LINK).setns_by_fd(kernel.namespace.as_fd().as_raw_fd()).build();
+        let link = LinkWireguard::new(LINK).setns_by_fd(namespace.as_fd().as_raw_fd()).build();
         rtnl::connect(None, async |handle| handle.link().add(link).execute().await.context("add the WireGuard link"))
             .await?;
         let started = async {
             let key = WireguardAttribute::PrivateKey(own.key.secret().to_bytes());
-            kernel.change(vec![key, WireguardAttribute::ListenPort(own.port)]).await?;
-            device::configure_link(&kernel.namespace, LinkUnspec::new_with_name(LINK), own).await
+            kernel.request(WireguardCmd::SetDevice, vec![key, WireguardAttribute::ListenPort(own.port)]).await?;
+            device::configure_link(namespace, LinkUnspec::new_with_name(LINK), own).await
         };
         if let Err(error) = started.await {
             kernel.remove().await?;
@@ -51,21 +63,22 @@ impl Kernel {
         Ok(kernel)
     }
 
-    /// Sets the peers. Tunnels to peers that did not change are not interrupted.
-    pub(crate) async fn set(&mut self, wanted: &[Peer]) -> Result<()> {
-        let removed = self.peers.iter().filter(|peer| !wanted.contains(peer)).map(|peer| {
-            let remove = WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
-            WireguardPeer(vec![WireguardPeerAttribute::PublicKey(peer.key), remove])
-        });
-        let new =
-            wanted.iter().filter(|peer| !self.peers.contains(peer)).flat_map(|peer| peer_messages(peer, self.port));
-        let changes: Vec<WireguardPeer> = removed.chain(new).collect();
-        // The size of a netlink message is limited.
-        for peers in changes.chunks(PEERS_PER_MESSAGE) {
-            self.change(vec![WireguardAttribute::Peers(peers.to_vec())]).await?;
+    pub(crate) async fn apply(&self, changes: &Changes) -> Result<()> {
+        let messages: Vec<WireguardPeer> = changes.iter().flat_map(|(key, change)| messages(key, change)).collect();
+        for peers in messages.chunks(PEERS_PER_MESSAGE) {
+            self.request(WireguardCmd::SetDevice, vec![WireguardAttribute::Peers(peers.to_vec())]).await?;
         }
-        self.peers = wanted.to_vec();
         Ok(())
+    }
+
+    pub(crate) async fn endpoints(&self) -> Result<Endpoints> {
+        let mut endpoints = Endpoints::new();
+        for attribute in self.request(WireguardCmd::GetDevice, Vec::new()).await? {
+            if let WireguardAttribute::Peers(peers) = attribute {
+                endpoints.extend(peers.iter().filter_map(endpoint_of));
+            }
+        }
+        Ok(endpoints)
     }
 
     /// Removes the link.
@@ -73,57 +86,75 @@ impl Kernel {
         Ok(rtnl::connect(Some(&self.namespace), async |handle| rtnl::remove_link(handle, LINK).await).await?)
     }
 
-    async fn change(&self, mut attributes: Vec<WireguardAttribute>) -> Result<()> {
+    /// Returns the attributes of all answers.
+    async fn request(
+        &self,
+        cmd: WireguardCmd,
+        mut attributes: Vec<WireguardAttribute>,
+    ) -> Result<Vec<WireguardAttribute>> {
         attributes.insert(0, WireguardAttribute::IfName(LINK.to_owned()));
-        let runtime = tokio::runtime::Handle::current();
-        let opened = self.namespace.run(|| {
-            let _context = runtime.enter();
-            genetlink::new_connection()
-        })?;
-        let (connection, mut handle, _) = opened.context("open the netlink socket for WireGuard")?;
-        let _served = AbortOnDropHandle::new(tokio::spawn(connection));
-        let message = GenlMessage::from_payload(WireguardMessage { cmd: WireguardCmd::SetDevice, attributes });
-        let mut message = NetlinkMessage::from(message);
-        message.header.flags = NLM_F_REQUEST | NLM_F_ACK;
-        let mut answers = handle.request(message).await.context("the kernel does not support WireGuard")?;
+        let flags = NLM_F_REQUEST | if cmd == WireguardCmd::GetDevice { NLM_F_DUMP } else { NLM_F_ACK };
+        let mut message = NetlinkMessage::from(GenlMessage::from_payload(WireguardMessage { cmd, attributes }));
+        message.header.flags = flags;
+        let mut netlink = self.netlink.clone();
+        let mut answers = netlink.request(message).await.context("the kernel does not support WireGuard")?;
+        let mut found = Vec::new();
         while let Some(answer) = answers.next().await {
-            if let NetlinkPayload::Error(error) = answer?.payload
-                && error.code.is_some()
-            {
-                bail!("the kernel refuses the WireGuard configuration: {}", error.to_io());
+            match answer?.payload {
+                NetlinkPayload::InnerMessage(answer) => found.extend(answer.payload.attributes),
+                NetlinkPayload::Error(error) if error.code.is_some() => {
+                    bail!("the kernel refuses the WireGuard configuration: {}", error.to_io());
+                }
+                _ => {}
             }
         }
-        Ok(())
+        Ok(found)
     }
 }
 
-/// Maximum number of peers in one netlink message.
-const PEERS_PER_MESSAGE: usize = 100;
-
-/// Adds a peer, whose only allowed source address is its own, and starts a handshake with it. The peer may still use a
-/// session of the previous link, and would notice that only after 15 seconds.
-fn peer_messages(peer: &Peer, port: u16) -> [WireguardPeer; 2] {
-    let (family, bits) = match peer.address {
-        IpAddr::V4(_) => (WireguardAddressFamily::Ipv4, 32),
-        IpAddr::V6(_) => (WireguardAddressFamily::Ipv6, 128),
+fn messages(key: &PublicKey, change: &Change) -> Vec<WireguardPeer> {
+    use WireguardPeerAttribute::{Endpoint, Flags, PersistentKeepalive};
+    let message = |mut attributes: Vec<WireguardPeerAttribute>| {
+        attributes.insert(0, WireguardPeerAttribute::PublicKey(*key));
+        WireguardPeer(attributes)
     };
-    let own = WireguardAllowedIp(vec![
-        WireguardAllowedIpAttr::Family(family),
-        WireguardAllowedIpAttr::IpAddr(peer.address),
-        WireguardAllowedIpAttr::Cidr(bits),
-    ]);
-    // The kernel sends the first keepalive at once. Further ones are not needed.
-    let added = WireguardPeer(vec![
-        WireguardPeerAttribute::PublicKey(peer.key),
-        WireguardPeerAttribute::Endpoint(SocketAddr::new(peer.address, port)),
-        WireguardPeerAttribute::AllowedIps(vec![own]),
-        WireguardPeerAttribute::PersistentKeepalive(1),
-    ]);
-    [
-        added,
-        WireguardPeer(vec![
-            WireguardPeerAttribute::PublicKey(peer.key),
-            WireguardPeerAttribute::PersistentKeepalive(0),
-        ]),
-    ]
+    let remove = message(vec![Flags(WireguardPeerFlags::RemoveMe)]);
+    match change {
+        Change::Remove => vec![remove],
+        Change::Allow(allowed) => vec![message(vec![Flags(WireguardPeerFlags::ReplaceAllowedIps), allow(allowed)])],
+        Change::Create(route) => {
+            // A keepalive starts a handshake at once. The peer may still use a session of the previous link, and would
+            // notice that only after 15 seconds.
+            let handshake = route.endpoint.into_iter().flat_map(|at| [Endpoint(at), PersistentKeepalive(1)]);
+            let create = message(handshake.chain([allow(&route.allowed)]).collect());
+            vec![remove, create, message(vec![PersistentKeepalive(0)])]
+        }
+    }
+}
+
+fn allow(addresses: &[IpAddr]) -> WireguardPeerAttribute {
+    let single = |address: &IpAddr| {
+        let (family, bits) = match address {
+            IpAddr::V4(_) => (WireguardAddressFamily::Ipv4, 32),
+            IpAddr::V6(_) => (WireguardAddressFamily::Ipv6, 128),
+        };
+        WireguardAllowedIp(vec![
+            WireguardAllowedIpAttr::Family(family),
+            WireguardAllowedIpAttr::IpAddr(*address),
+            WireguardAllowedIpAttr::Cidr(bits),
+        ])
+    };
+    WireguardPeerAttribute::AllowedIps(addresses.iter().map(single).collect())
+}
+
+fn endpoint_of(peer: &WireguardPeer) -> Option<(PublicKey, SocketAddr)> {
+    let (mut key, mut endpoint) = (None, None);
+    for attribute in &peer.0 {
+        match attribute {
+            WireguardPeerAttribute::PublicKey(found) => key = Some(*found),
+            WireguardPeerAttribute::Endpoint(found) => endpoint = Some(*found),
+            _ => {}
+        }
+    }
+    key.zip(endpoint)
 }

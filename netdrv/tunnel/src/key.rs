@@ -42,6 +42,13 @@ impl Key {
         }
     }
 
+    /// The key of the node with this id. Machines that were cloned from one image have the same file, and still need
+    /// different keys.
+    #[must_use]
+    pub fn for_node(&self, node_id: &str) -> Self {
+        Self(blake3::keyed_hash(&self.0, node_id.as_bytes()).into())
+    }
+
     /// The public key.
     #[must_use]
     pub fn public(&self) -> [u8; 32] {

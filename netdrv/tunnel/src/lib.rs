@@ -2,8 +2,12 @@
 //! process that continues when the daemon stops.
 //!
 //! VXLAN devices of encrypted networks send from a network namespace whose only link is the tunnel. So unencrypted
-//! packets can't leave or enter, even if the tunnel does not work. Nodes have the same addresses inside and outside of
-//! the tunnel.
+//! packets can't leave or enter, even if the tunnel does not work.
+//!
+//! With the encrypted data path, each node has a tunnel address, and WireGuard learns from its packets where it is. The
+//! process probes the direct paths, which also keeps them open through NAT, and reports those that fail. The leader
+//! then chooses a relay. With the plain data path, nodes have the same addresses inside and outside of the tunnel, and
+//! nothing is probed.
 //!
 //! [`run`] is the main function of the tunnel's process. The network driver uses [`Client`] to start it, to
 //! configure the peers, and to keep it healthy.
@@ -12,14 +16,18 @@
 
 mod client;
 mod device;
+mod endpoints;
 mod gso;
 mod kernel;
 mod key;
 mod peers;
+mod probes;
 mod process;
+mod routes;
 mod settings;
+mod tunnel;
 
 pub use client::{Client, Error};
 pub use key::Key;
 pub use process::run;
-pub use settings::{Own, Peer, Settings};
+pub use settings::{Nat, Own, Peer, Settings};

@@ -7,21 +7,29 @@ use std::sync::Arc;
 use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn};
-use boringtun::x25519::{PublicKey, StaticSecret};
+use boringtun::x25519::{self, StaticSecret};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use crate::settings::{Own, Peer};
+use crate::routes::{Change, Route};
+use crate::settings::{Own, PublicKey};
 
 /// Handshakes per second that are answered without a cookie, which proves the sender's address. `boringtun` counts each
 /// handshake twice: when it verifies the checksum, and when it processes the message.
 const HANDSHAKES_PER_SECOND: u64 = 2 * 100;
 
+/// Where the encrypted packets of a node go.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Endpoint {
+    pub(crate) remote: SocketAddr,
+    /// The address of this machine to which the node has sent. Its NAT accepts answers only from there. `None`: the
+    /// routes choose.
+    pub(crate) local: Option<IpAddr>,
+}
+
 /// Another node.
 pub(crate) struct Remote {
-    /// Its address inside the tunnel. Packets with another source address are dropped.
-    pub(crate) address: IpAddr,
-    /// Destination of its encrypted packets.
-    pub(crate) endpoint: SocketAddr,
+    pub(crate) key: PublicKey,
+    endpoint: Mutex<Option<Endpoint>>,
     tunnel: Mutex<Tunn>,
 }
 
@@ -29,22 +37,66 @@ impl Remote {
     pub(crate) fn tunnel(&self) -> MutexGuard<'_, Tunn> {
         self.tunnel.lock()
     }
+
+    /// `None`: it is behind NAT, and has not sent a packet yet.
+    pub(crate) fn endpoint(&self) -> Option<Endpoint> {
+        *self.endpoint.lock()
+    }
+
+    /// Call only for a packet that was authenticated.
+    pub(crate) fn seen_at(&self, endpoint: Endpoint) {
+        *self.endpoint.lock() = Some(endpoint);
+    }
+}
+
+struct Entry {
+    remote: Arc<Remote>,
+    index: u32,
+    allowed: Vec<IpAddr>,
 }
 
 #[derive(Default)]
 struct Table {
-    peers: HashMap<Peer, Arc<Remote>>,
+    by_key: HashMap<PublicKey, Entry>,
     by_address: HashMap<IpAddr, Arc<Remote>>,
-    by_key: HashMap<[u8; 32], Arc<Remote>>,
     by_index: HashMap<u32, Arc<Remote>>,
-    last: u32,
+    last_index: u32,
+}
+
+impl Table {
+    fn remove(&mut self, key: &PublicKey) {
+        self.allow(key, &[]);
+        if let Some(entry) = self.by_key.remove(key) {
+            self.by_index.remove(&entry.index);
+        }
+    }
+
+    /// Replaces the addresses of a node. Another node may already have taken one of its former addresses.
+    fn allow(&mut self, key: &PublicKey, allowed: &[IpAddr]) {
+        let Some(entry) = self.by_key.get_mut(key) else { return };
+        for former in std::mem::replace(&mut entry.allowed, allowed.to_vec()) {
+            if self.by_address.get(&former).is_some_and(|owner| owner.key == *key) {
+                self.by_address.remove(&former);
+            }
+        }
+        self.by_address.extend(allowed.iter().map(|address| (*address, Arc::clone(&entry.remote))));
+    }
+
+    /// An index that no node has. Packets contain 24 bits of it.
+    fn unused_index(&mut self) -> u32 {
+        loop {
+            self.last_index = (self.last_index + 1) & 0x00ff_ffff;
+            if !self.by_index.contains_key(&self.last_index) {
+                return self.last_index;
+            }
+        }
+    }
 }
 
 /// All other nodes.
 pub(crate) struct Peers {
     secret: StaticSecret,
-    public: PublicKey,
-    port: u16,
+    public: x25519::PublicKey,
     pub(crate) limiter: Arc<RateLimiter>,
     table: RwLock<Table>,
 }
@@ -52,44 +104,47 @@ pub(crate) struct Peers {
 impl Peers {
     pub(crate) fn new(own: &Own) -> Self {
         let secret = own.key.secret();
-        let public = PublicKey::from(&secret);
+        let public = x25519::PublicKey::from(&secret);
         let limiter = Arc::new(RateLimiter::new(&public, HANDSHAKES_PER_SECOND));
-        Self { secret, public, port: own.port, limiter, table: RwLock::default() }
+        Self { secret, public, limiter, table: RwLock::default() }
     }
 
-    /// Sets the peers. Tunnels to unchanged peers are not interrupted.
-    pub(crate) fn set(&self, wanted: &[Peer]) {
-        let mut table = self.table.write();
-        table.peers.retain(|peer, _| wanted.contains(peer));
-        for peer in wanted {
-            if !table.peers.contains_key(peer) {
-                // Packets contain 24 bits of the index.
-                table.last = (table.last + 1) & 0x00ff_ffff;
-                let (index, key) = (table.last, PublicKey::from(peer.key));
-                let limiter = Some(Arc::clone(&self.limiter));
-                let tunnel = Tunn::new(self.secret.clone(), key, None, None, index, limiter);
-                let endpoint = SocketAddr::from((peer.address, self.port));
-                let remote = Arc::new(Remote { address: peer.address, endpoint, tunnel: Mutex::new(tunnel) });
-                table.by_index.insert(index, Arc::clone(&remote));
-                table.peers.insert(*peer, remote);
-            }
+    /// Changes one node. Returns it if it is new.
+    pub(crate) fn apply(&self, key: &PublicKey, change: &Change) -> Option<Arc<Remote>> {
+        match change {
+            Change::Remove => self.table.write().remove(key),
+            Change::Allow(allowed) => self.table.write().allow(key, allowed),
+            Change::Create(route) => return Some(self.create(key, route)),
         }
-        let Table { peers, by_address, by_key, by_index, .. } = &mut *table;
-        by_index.retain(|_, remote| peers.values().any(|known| Arc::ptr_eq(known, remote)));
-        *by_address = peers.iter().map(|(peer, remote)| (peer.address, Arc::clone(remote))).collect();
-        *by_key = peers.iter().map(|(peer, remote)| (peer.key, Arc::clone(remote))).collect();
+        None
     }
 
-    fn table(&self) -> parking_lot::RwLockReadGuard<'_, Table> {
-        self.table.read()
+    fn create(&self, key: &PublicKey, route: &Route) -> Arc<Remote> {
+        let index = self.table.write().unused_index();
+        // This computes a key, so packets of other nodes must not wait for it.
+        let tunnel = Tunn::new(self.secret.clone(), (*key).into(), None, None, index, Some(Arc::clone(&self.limiter)));
+        let endpoint = route.endpoint.map(|remote| Endpoint { remote, local: None });
+        let remote = Arc::new(Remote { key: *key, endpoint: Mutex::new(endpoint), tunnel: Mutex::new(tunnel) });
+        let mut table = self.table.write();
+        table.remove(key);
+        table.by_index.insert(index, Arc::clone(&remote));
+        table.by_key.insert(*key, Entry { remote: Arc::clone(&remote), index, allowed: Vec::new() });
+        table.allow(key, &route.allowed);
+        remote
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Remote>> {
-        self.table().peers.values().cloned().collect()
+        self.table.read().by_index.values().cloned().collect()
     }
 
+    /// The node that carries the packets of an address inside the tunnel.
     pub(crate) fn at(&self, address: IpAddr) -> Option<Arc<Remote>> {
-        self.table().by_address.get(&address).cloned()
+        self.table.read().by_address.get(&address).cloned()
+    }
+
+    /// Whether a node may send packets with this source address.
+    pub(crate) fn allows(&self, sender: &Remote, source: IpAddr) -> bool {
+        self.table.read().by_address.get(&source).is_some_and(|owner| owner.key == sender.key)
     }
 
     /// The node that sent a packet.
@@ -97,12 +152,12 @@ impl Peers {
         let index = match packet {
             Packet::HandshakeInit(packet) => {
                 let found = parse_handshake_anon(&self.secret, &self.public, &packet).ok()?;
-                return self.table().by_key.get(&found.peer_static_public).cloned();
+                return self.table.read().by_key.get(&found.peer_static_public).map(|entry| Arc::clone(&entry.remote));
             }
             Packet::HandshakeResponse(packet) => packet.receiver_idx,
             Packet::PacketCookieReply(packet) => packet.receiver_idx,
             Packet::PacketData(packet) => packet.receiver_idx,
         };
-        self.table().by_index.get(&(index >> 8)).cloned()
+        self.table.read().by_index.get(&(index >> 8)).cloned()
     }
 }

@@ -1,25 +1,26 @@
 //! The tunnel's process: receives its configuration from the daemon, while other threads or the kernel forward packets.
 
+use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures::{SinkExt, StreamExt};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::codec::{Framed, LinesCodec};
 
-use crate::device::{self, Device};
-use crate::kernel::Kernel;
-use crate::settings::{ControlMessage, Own, Peer, Settings, TunnelResponse};
+use crate::settings::{ControlMessage, Settings, TunnelResponse};
+use crate::tunnel::{NAMESPACE, Tunnel};
 
-/// File names of the socket and of the namespace in the directory.
+/// File name of the socket in the directory.
 pub(crate) const SOCKET: &str = "socket";
-const NAMESPACE: &str = "ns";
-/// Maximum length of a message in bytes; enough for some thousand peers.
+/// Maximum length of a message in bytes; enough for ten thousand peers.
 pub(crate) const MAX_LINE: usize = 4 << 20;
-/// Interval at which the process checks that its namespace still exists.
-const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between two rounds of probes and timers.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+
+type Connection = Framed<UnixStream, LinesCodec>;
 
 /// Runs the tunnel until the daemon requests a stop, or until the namespace is removed.
 ///
@@ -37,95 +38,64 @@ async fn serve(directory: &Path) -> Result<()> {
     // The daemon starts a process only if none answers on this socket, so the file is stale.
     let _ = std::fs::remove_file(&socket);
     let listener = UnixListener::bind(&socket).with_context(|| format!("{}", socket.display()))?;
-    let mut tunnel = None;
+    let (mut tunnel, mut daemon): (Option<Tunnel>, Option<Connection>) = (None, None);
+    let mut rounds = interval(ROUND_INTERVAL);
+    // After a pause of this process, quick rounds would count their probes as lost.
+    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            accepted = listener.accept() => {
-                if let Ok((stream, _)) = accepted
-                    && serve_connection(stream, directory, &mut tunnel).await
-                {
+            Ok((stream, _)) = listener.accept(), if daemon.is_none() => {
+                daemon = Some(Framed::new(stream, LinesCodec::new_with_max_length(MAX_LINE)));
+            }
+            request = next_request(&mut daemon) => {
+                let must_stop = matches!(request, Some(ControlMessage::Stop));
+                match request {
+                    Some(request) => reply(&mut daemon, &answer(directory, &mut tunnel, request).await).await,
+                    None => daemon = None,
+                }
+                if must_stop {
                     break;
                 }
             }
-            () = tokio::time::sleep(NAMESPACE_CHECK_INTERVAL) => {
-                if !directory.join(NAMESPACE).exists() {
-                    break;
-                }
-            }
+            _ = rounds.tick() => match &mut tunnel {
+                _ if !directory.join(NAMESPACE).exists() => break,
+                Some(tunnel) => tunnel.round().await,
+                None => {}
+            },
         }
     }
     let _ = std::fs::remove_file(&socket);
     Ok(())
 }
 
-type Tunnel = Option<(Own, Backend)>;
-
-/// The implementation that forwards the packets.
-enum Backend {
-    Kernel(Kernel),
-    /// Threads of this process.
-    Process(Arc<Device>),
+/// `None`: the connection has ended, or the request is invalid. Waits for ever without a connection.
+async fn next_request(daemon: &mut Option<Connection>) -> Option<ControlMessage> {
+    let Some(connection) = daemon else { return std::future::pending().await };
+    serde_json::from_str(&connection.next().await?.ok()?).ok()
 }
 
-impl Backend {
-    async fn start(directory: &Path, own: &Own) -> Result<Self> {
-        let namespace = directory.join(NAMESPACE);
-        match Kernel::start(&namespace, own).await {
-            Ok(kernel) => Ok(Self::Kernel(kernel)),
-            // `device` works with every kernel, so the reason is not needed.
-            Err(_) => device::start(&namespace, own).await.map(Self::Process),
-        }
-    }
-
-    async fn set(&mut self, peers: &[Peer]) -> Result<()> {
-        match self {
-            Self::Kernel(kernel) => kernel.set(peers).await,
-            Self::Process(device) => {
-                device.peers.set(peers);
-                Ok(())
-            }
-        }
+async fn reply(daemon: &mut Option<Connection>, answer: &TunnelResponse) {
+    if let Some(connection) = daemon
+        && connection.send(serde_json::to_string(answer).unwrap_or_default()).await.is_err()
+    {
+        *daemon = None;
     }
 }
 
-/// Answers requests of the daemon until it disconnects. Returns true if this process must end.
-async fn serve_connection(stream: UnixStream, directory: &Path, tunnel: &mut Tunnel) -> bool {
-    let mut connection = Framed::new(stream, LinesCodec::new_with_max_length(MAX_LINE));
-    while let Some(Ok(line)) = connection.next().await {
-        let request = serde_json::from_str(&line);
-        let stop = matches!(request, Ok(ControlMessage::Stop));
-        let answer = match request {
-            Ok(ControlMessage::Set(settings)) => configure(directory, tunnel, &settings).await,
-            Ok(ControlMessage::Ping) => TunnelResponse::Done,
-            Ok(ControlMessage::Stop) => match tunnel {
-                Some((_, Backend::Kernel(kernel))) => answer(kernel.remove().await),
-                _ => TunnelResponse::Done,
-            },
-            Err(error) => TunnelResponse::Failed(error.to_string()),
-        };
-        let answer = serde_json::to_string(&answer).unwrap_or_default();
-        if connection.send(answer).await.is_err() || stop {
-            return stop;
+async fn answer(directory: &Path, tunnel: &mut Option<Tunnel>, request: ControlMessage) -> TunnelResponse {
+    let result = match (request, &mut *tunnel) {
+        (ControlMessage::Set(Settings { own, .. }), Some(running)) if own != *running.own() => {
+            return TunnelResponse::Differs;
         }
-    }
-    false
-}
-
-async fn configure(directory: &Path, tunnel: &mut Tunnel, settings: &Settings) -> TunnelResponse {
-    let backend = match tunnel {
-        Some((own, _)) if *own != settings.own => return TunnelResponse::Differs,
-        Some((_, backend)) => backend,
-        None => match Backend::start(directory, &settings.own).await {
-            Ok(backend) => &mut tunnel.insert((settings.own, backend)).1,
-            Err(error) => return answer(Err(error)),
-        },
+        (ControlMessage::Set(settings), Some(running)) => running.set(settings).await,
+        (ControlMessage::Set(settings), None) => {
+            Tunnel::start(directory, settings).await.map(|started| *tunnel = Some(started))
+        }
+        (ControlMessage::Stop, Some(running)) => running.stop().await,
+        (ControlMessage::Stop, None) | (ControlMessage::Ping, _) => Ok(()),
     };
-    answer(backend.set(&settings.peers).await)
-}
-
-fn answer(result: Result<()>) -> TunnelResponse {
     match result {
-        Ok(()) => TunnelResponse::Done,
+        Ok(()) => TunnelResponse::Done(tunnel.as_ref().map_or_else(BTreeSet::new, Tunnel::blocked)),
         Err(error) => TunnelResponse::Failed(format!("{error:#}")),
     }
 }

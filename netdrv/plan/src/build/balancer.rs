@@ -75,9 +75,9 @@ fn families(network: &Overlay) -> impl Iterator<Item = Family> {
 }
 
 /// The source address of the outer packets. The kernel sends none from an address that the node does not have, so
-/// behind NAT the routes choose it. The link of the encrypted tunnel always has the data-path address.
+/// behind NAT the routes choose it. The link of the encrypted tunnel always has the address.
 fn vxlan_source(topology: &Topology, network: &Overlay) -> IpAddr {
-    match topology.underlay.address {
+    match topology.vtep {
         address if network.encrypted || !topology.behind_nat => address,
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -165,7 +165,7 @@ pub(super) fn update_address(
         set_or_remove(&mut namespace.neighbours, (BRIDGE.into(), shown), known);
         set_element(namespace, Family::of(shown), KNOWN, key::addr(shown), known.map(|_| Value::None));
     }
-    let far = vteps.values(&address).rev().map(|(_, vtep)| *vtep).find(|vtep| *vtep != topology.underlay.address);
+    let far = vteps.values(&address).rev().map(|(_, vtep)| *vtep).find(|vtep| *vtep != topology.vtep);
     let key = |vtep| FdbKey { dev: VXLAN.into(), mac: Mac::of(address), vtep };
     set_or_remove(&mut namespace.fdb, key(true), far.map(Some));
     set_or_remove(&mut namespace.fdb, key(false), far.map(|_| None));

@@ -59,27 +59,44 @@ const TUNNEL_OVERHEAD: u32 = 60;
 const TUNNEL_MTU_MAX: u32 = 9000;
 
 /// Bytes that an outer IPv6 header has more than an IPv4 header.
-fn extra_header(underlay: IpAddr) -> u32 {
-    if underlay.is_ipv6() { 20 } else { 0 }
+fn extra_header(address: IpAddr) -> u32 {
+    if address.is_ipv6() { 20 } else { 0 }
 }
 
-/// MTU of the encrypted tunnel. `mtu`: of the network between the nodes. `underlay`: this node's address on it.
-#[must_use]
-pub fn tunnel_mtu(mtu: u32, underlay: IpAddr) -> u32 {
-    mtu.saturating_sub(TUNNEL_OVERHEAD + extra_header(underlay)).min(TUNNEL_MTU_MAX)
+/// The headers that a node adds to the packets of containers. All sizes are in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Encapsulation {
+    vxlan: u32,
+    tunnel: u32,
 }
 
-/// MTU of an overlay network. `mtu`: of the network between the nodes.
-fn overlay_mtu(mtu: u32, underlay: IpAddr, encrypted: bool) -> u32 {
-    let outer = if encrypted { tunnel_mtu(mtu, underlay) } else { mtu };
-    outer.saturating_sub(VXLAN_OVERHEAD + extra_header(underlay))
-}
+impl Encapsulation {
+    /// Those of the node with this configuration.
+    #[must_use]
+    pub fn of(desired: &Desired) -> Self {
+        Self {
+            vxlan: VXLAN_OVERHEAD + extra_header(desired.vtep()),
+            tunnel: TUNNEL_OVERHEAD + extra_header(desired.underlay.address),
+        }
+    }
 
-/// Size in bytes of a packet between nodes that carries `inner` bytes of an overlay network.
-#[must_use]
-pub fn outer_size(inner: u32, underlay: IpAddr, encrypted: bool) -> u32 {
-    let tunnel = if encrypted { TUNNEL_OVERHEAD + extra_header(underlay) } else { 0 };
-    inner + VXLAN_OVERHEAD + extra_header(underlay) + tunnel
+    /// MTU of the encrypted tunnel. `mtu`: of the network between the nodes.
+    #[must_use]
+    pub fn tunnel_mtu(self, mtu: u32) -> u32 {
+        mtu.saturating_sub(self.tunnel).min(TUNNEL_MTU_MAX)
+    }
+
+    /// MTU of an overlay network. `mtu`: of the network between the nodes.
+    fn overlay_mtu(self, mtu: u32, encrypted: bool) -> u32 {
+        let outer = if encrypted { self.tunnel_mtu(mtu) } else { mtu };
+        outer.saturating_sub(self.vxlan)
+    }
+
+    /// Size of a packet between nodes that carries `inner` bytes of an overlay network.
+    #[must_use]
+    pub fn outer_size(self, inner: u32, encrypted: bool) -> u32 {
+        inner + self.vxlan + if encrypted { self.tunnel } else { 0 }
+    }
 }
 
 /// The default of [`Config::ingress_subnet`].
@@ -283,6 +300,11 @@ pub struct NodePlan {
 struct Topology {
     config: Config,
     underlay: Underlay,
+    /// See [`Desired::vtep`].
+    vtep: IpAddr,
+    /// See [`Desired::needs_tunnel`].
+    needs_tunnel: bool,
+    encapsulation: Encapsulation,
     gateway: Ipv4Net,
     /// The underlay's MTU in bytes.
     mtu: u32,
@@ -331,16 +353,20 @@ impl Topology {
             ipv6: overlay.ipv6.clone(),
             ..*overlay
         };
+        let encapsulation = Encapsulation::of(desired);
         // All nodes on a network use the smallest MTU that one of them needs.
         let limit = |network: &Overlay| {
             let path_mtu = network.peers.values().filter_map(|peer| peer.path_mtu).min();
-            let of_peers = path_mtu.map(|mtu| overlay_mtu(mtu, desired.underlay.address, network.encrypted));
+            let of_peers = path_mtu.map(|mtu| encapsulation.overlay_mtu(mtu, network.encrypted));
             let limit = of_peers.into_iter().chain(facts.limits.get(&network.id).copied()).min()?;
             Some((network.id.clone(), limit))
         };
         Self {
             config: config.clone(),
             underlay: desired.underlay.clone(),
+            vtep: desired.vtep(),
+            needs_tunnel: desired.needs_tunnel(),
+            encapsulation,
             gateway: desired.gateway,
             mtu: facts.mtu,
             behind_nat: facts.behind_nat,
@@ -370,7 +396,7 @@ impl Topology {
 
     fn overlay_mtu(&self, network: &Overlay) -> u32 {
         let least = if network.ipv6.is_some() { IPV6_MTU_MIN } else { 0 };
-        let largest = overlay_mtu(self.mtu, self.underlay.address, network.encrypted).max(least);
+        let largest = self.encapsulation.overlay_mtu(self.mtu, network.encrypted).max(least);
         network.mtu.map_or(largest, |wanted| wanted.min(largest))
     }
 

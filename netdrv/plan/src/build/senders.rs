@@ -52,12 +52,11 @@ pub(super) fn set(family: Family) -> (String, Set) {
     (SENDERS.into(), Set::keys(&[Type::address(family), Type::Mark]))
 }
 
-/// The namespace of the tunnel without senders. `None`: the node has no encrypted network.
+/// The namespace of the tunnel without senders. `None`: the node needs no tunnel.
 pub(super) fn tunnel_namespace(topology: &Topology) -> Option<NamespaceState> {
-    let family = Family::of(topology.underlay.address);
+    let family = Family::of(topology.vtep);
     let rules = vec![vxlan_from_strangers(family, topology.underlay.port)];
     let chains = Chains::from_iter([("input", Chain::base(ChainType::Filter, Hook::Input, 0, rules))]);
     let tables = BTreeMap::from([(table_id(family), Table { sets: BTreeMap::from([set(family)]), chains })]);
-    let is_needed = topology.networks.values().any(|network| network.encrypted);
-    is_needed.then(|| NamespaceState { tables, ..NamespaceState::default() })
+    topology.needs_tunnel.then(|| NamespaceState { tables, ..NamespaceState::default() })
 }

@@ -7,6 +7,7 @@
 mod network;
 mod sandbox;
 mod service;
+mod tunnel;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -22,6 +23,7 @@ pub use network::{
 pub(crate) use network::{addresses, interfaces};
 pub use sandbox::{Attachment, BoundPort, HostPort, Naming, NodePort, Sandbox, Upstream};
 pub use service::{Endpoint, Protocol, PublishedPort, Service, ServiceNetwork};
+pub use tunnel::{Tunnel, TunnelPeer};
 
 /// The desired network configuration of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +32,8 @@ pub struct Desired {
     pub generation: u64,
     /// The network between the nodes, which carries the overlay networks.
     pub underlay: Underlay,
+    /// `None`: the swarm's data path is plain.
+    pub tunnel: Option<Arc<Tunnel>>,
     /// By node id: the address from which its VXLAN packets arrive because of NAT, besides its data-path address.
     pub peer_sources: BTreeMap<String, IpAddr>,
     /// Id of the node's swarm; `None` = the node is in no swarm. Generations only increase within one swarm.
@@ -107,6 +111,19 @@ pub struct Callers {
 pub type Sources = BTreeMap<(Protocol, u16), Vec<IpNet>>;
 
 impl Desired {
+    /// The address to which other nodes send this node's VXLAN packets.
+    #[must_use]
+    pub fn vtep(&self) -> IpAddr {
+        self.tunnel.as_ref().map_or(self.underlay.address, |tunnel| tunnel.address.into())
+    }
+
+    /// Whether the node needs the tunnel: for all traffic, or for single networks.
+    #[must_use]
+    pub fn needs_tunnel(&self) -> bool {
+        let mut overlays = self.networks.values().filter_map(|network| network.overlay());
+        self.tunnel.is_some() || overlays.any(|network| network.encrypted)
+    }
+
     /// Sets the IPv6 address of the container with this allocated address on a network.
     pub fn choose_ipv6(&mut self, network: &str, allocated: Ipv4Addr, address: Ipv6Addr) {
         let Some(network) = self.networks.get_mut(network) else { return };
@@ -131,6 +148,7 @@ impl Default for Desired {
         Self {
             generation: 0,
             underlay: Underlay { address: Ipv4Addr::UNSPECIFIED.into(), port: 4789, mtu: 0 },
+            tunnel: None,
             peer_sources: BTreeMap::new(),
             swarm: None,
             gateway: Ipv4Net::new_assert(Ipv4Addr::new(172, 19, 0, 0), 16),

@@ -317,7 +317,7 @@ impl Overlay {
 /// Another node with this network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its data-path address.
+    /// Where its VXLAN packets go: see [`Desired::vtep`](super::Desired::vtep).
     pub underlay: IpAddr,
     /// Its balancer's address on the network.
     pub balancer: Ipv4Addr,

@@ -48,7 +48,7 @@ fn the_smallest_path_mtu_of_all_nodes_limits_the_containers_mtu() {
         // The bridge keeps the full MTU, because the driver measures paths with packets of that size.
         assert_eq!((balancer.links["br0"].mtu, port.mtu, sandbox.links[link].mtu), (1450, expected, expected));
     }
-    assert_eq!(outer_size(1350, FAR, false), 1400);
+    assert_eq!(Encapsulation::of(&d).outer_size(1350, false), 1400);
     // IPv6 needs an MTU of 1280 bytes, also on a path with a smaller one.
     overlay(&mut d, "app").ipv6 = Some(ipv6("fd00:1::/64", "10.0.1.0/24", false));
     overlay(&mut d, "app").peers.values_mut().for_each(|peer| peer.path_mtu = Some(1200));

@@ -14,6 +14,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
+use skep_common::tunnel::is_tunnel_address;
 
 use super::confinement::Confinement;
 use super::senders::{self, Sender};
@@ -78,7 +79,7 @@ struct State {
     sandboxes: BTreeMap<String, Option<AttachedSandbox>>,
     /// By network: the VTEP of the node that has each address.
     vteps: BTreeMap<String, OwnerMap<Ipv4Addr, IpAddr>>,
-    /// Addresses of other nodes, owned by their networks.
+    /// Addresses of other nodes, owned by their networks or by the tunnel.
     peers: OwnerMap<IpAddr, ()>,
     senders: OwnerMap<Sender, ()>,
     /// Virtual addresses by network.
@@ -166,6 +167,7 @@ impl State {
             );
         }
         self.change_senders(&last, desired);
+        self.change_tunnel_peers(&last, desired);
         for (_, old, new) in changes(&last.services, &desired.services) {
             self.change_service(old.map(Arc::as_ref), new.map(Arc::as_ref));
         }
@@ -240,9 +242,24 @@ impl State {
             }
             for sender in new.difference(&old) {
                 self.senders.insert(*sender, &owner, ());
-                self.peers.insert(sender.address, &owner, ());
+                if !is_tunnel_address(sender.address) {
+                    self.peers.insert(sender.address, &owner, ());
+                }
             }
         }
+    }
+
+    /// With the encrypted data path, the networks don't have the real addresses of the other nodes.
+    fn change_tunnel_peers(&mut self, last: &Desired, desired: &Desired) {
+        if last.tunnel == desired.tunnel {
+            return;
+        }
+        let [old, new] = [last, desired].map(|value| {
+            let peers = value.tunnel.iter().flat_map(|tunnel| tunnel.peers.values());
+            peers.filter(|peer| !peer.behind_nat).filter_map(|peer| peer.endpoint).collect::<BTreeSet<_>>()
+        });
+        old.difference(&new).for_each(|address| self.peers.remove(address, &OwnerId::Tunnel));
+        new.difference(&old).for_each(|address| self.peers.insert(*address, &OwnerId::Tunnel, ()));
     }
 
     fn change_service(&mut self, old: Option<&Service>, new: Option<&Service>) {

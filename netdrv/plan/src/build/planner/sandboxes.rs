@@ -121,7 +121,7 @@ impl State {
     fn attach(&mut self, id: &str, attached: &AttachedSandbox) {
         let (owner, topology) = (OwnerId::Sandbox(id.to_owned()), self.topology.clone());
         for (network, attachment) in sandbox::overlays(&topology, &attached.sandbox) {
-            let own = topology.underlay.address;
+            let own = topology.vtep;
             self.vteps.get_mut(&network.id).into_iter().for_each(|vteps| vteps.insert(attachment.address, &owner, own));
             self.edit(&NamespaceId::Balancer(network.id.clone()), |balancer| {
                 balancer::attach(&topology, balancer, id, network, attachment);

@@ -1,0 +1,105 @@
+//! Which peer carries the packets of which address. Pure.
+//!
+//! WireGuard uses one table for both directions: it sends a packet to the peer that has its destination, and accepts
+//! one only from the peer that has its source. That is why both ends of a path have to use the same relay.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use crate::settings::{PublicKey, Settings, probe_address};
+
+/// The configuration of one peer in WireGuard.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Route {
+    /// Where a new session starts.
+    pub(crate) endpoint: Option<SocketAddr>,
+    /// The addresses inside the tunnel that are reached through this peer.
+    pub(crate) allowed: Vec<IpAddr>,
+}
+
+pub(crate) type Routes = BTreeMap<PublicKey, Route>;
+
+/// What a backend has to do for one peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Change {
+    Remove,
+    /// Forget all about the peer, also its learned endpoint, and start a handshake.
+    Create(Route),
+    /// Replace the addresses. The session and the learned endpoint stay.
+    Allow(Vec<IpAddr>),
+}
+
+pub(crate) type Changes = Vec<(PublicKey, Change)>;
+
+pub(crate) fn routes(settings: &Settings) -> Routes {
+    let keys: BTreeMap<IpAddr, PublicKey> = settings.peers.iter().map(|peer| (peer.address, peer.key)).collect();
+    let mut routes = Routes::new();
+    for peer in &settings.peers {
+        let direct = routes.entry(peer.key).or_default();
+        direct.endpoint = peer.endpoint.map(|address| SocketAddr::new(address, settings.own.port));
+        direct.allowed.extend(probe_address(peer.address).map(IpAddr::from));
+        let carrier = peer.relay.and_then(|relay| keys.get(&relay)).unwrap_or(&peer.key);
+        routes.entry(*carrier).or_default().allowed.push(peer.address);
+    }
+    routes
+}
+
+/// The changes from one configuration to the next. Removals come first.
+pub(crate) fn changes(current: &Routes, wanted: &Routes) -> Changes {
+    let removed = current.keys().filter(|key| !wanted.contains_key(*key)).map(|key| (*key, Change::Remove));
+    let changed = wanted.iter().filter_map(|(key, route)| Some((*key, change(current.get(key), route)?)));
+    removed.chain(changed).collect()
+}
+
+fn change(current: Option<&Route>, wanted: &Route) -> Option<Change> {
+    let Some(current) = current else { return Some(Change::Create(wanted.clone())) };
+    let has_moved = current.endpoint.zip(wanted.endpoint).is_some_and(|(old, new)| old != new);
+    if has_moved {
+        return Some(Change::Create(wanted.clone()));
+    }
+    (current.allowed != wanted.allowed).then(|| Change::Allow(wanted.allowed.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Key, Nat, Own, Peer};
+
+    fn inner(number: u8) -> IpAddr {
+        [240, 0, 0, number].into()
+    }
+
+    fn probe(number: u8) -> IpAddr {
+        [240, 128, 0, number].into()
+    }
+
+    fn peer(number: u8) -> Peer {
+        let endpoint = Some([192, 0, 2, number].into());
+        Peer { key: [number; 32], address: inner(number), endpoint, relay: None, nat: Nat::Neither, is_down: false }
+    }
+
+    fn routes_of(peers: &[Peer]) -> Routes {
+        let own = Own { key: Key::generate(), address: inner(9), endpoint: inner(9), port: 4790, mtu: 1440 };
+        routes(&Settings { own, peers: peers.to_vec(), is_relay: false })
+    }
+
+    #[test]
+    fn a_relay_gets_the_address_of_a_peer_but_not_its_probes() {
+        let direct = routes_of(&[peer(1), peer(2)]);
+        let relayed = routes_of(&[peer(1), Peer { relay: Some(inner(1)), ..peer(2) }]);
+        let expected =
+            [([1; 32], Change::Allow(vec![probe(1), inner(1), inner(2)])), ([2; 32], Change::Allow(vec![probe(2)]))];
+        assert_eq!(changes(&direct, &relayed), expected);
+        assert_eq!(routes_of(&[peer(1), Peer { relay: Some(inner(7)), ..peer(2) }]), direct, "an unknown relay");
+    }
+
+    #[test]
+    fn only_a_new_data_path_address_resets_a_learned_endpoint() {
+        let before = routes_of(&[peer(1)]);
+        let behind_nat = routes_of(&[Peer { endpoint: None, nat: Nat::One, ..peer(1) }]);
+        assert_eq!((changes(&before, &behind_nat), changes(&behind_nat, &before)), (vec![], vec![]));
+        let moved = routes_of(&[Peer { endpoint: peer(2).endpoint, ..peer(1) }]);
+        assert!(matches!(changes(&before, &moved)[..], [(_, Change::Create(_))]));
+        assert_eq!(changes(&before, &Routes::new()), [([1; 32], Change::Remove)]);
+    }
+}
