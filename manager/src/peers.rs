@@ -169,7 +169,7 @@ impl peers_server::Peers for PeersService {
         let id = request.get_ref().node_id();
         let node = self.control.store.view().state.node(id);
         let node = node.ok_or_else(|| Status::not_found(format!("node {id} is not known")))?;
-        let (answer, _) = silent_nodes::probe(&node).await;
+        let (answer, _) = silent_nodes::probe(&self.control, &node).await;
         Ok(Response::new(ProbeNodeResponse { answer: answer.into() }))
     }
 

@@ -44,8 +44,8 @@ impl raft::Dialer for ProvingDialer {
         self.dialer.channel(address)
     }
 
-    fn port(&self, address: &str) -> BoxFuture<'static, raft::PortState> {
-        self.dialer.port(address)
+    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<tokio::net::TcpStream>> {
+        self.dialer.connect(address)
     }
 
     fn proof(&self) -> Option<HeaderValue> {

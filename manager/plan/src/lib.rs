@@ -52,6 +52,7 @@ use retire::{deregistration, reap};
 #[derive(Debug, Default)]
 pub struct Planner {
     nodes: nodes::DirtyNodes,
+    paths: cluster::paths::DirtyPaths,
     service_endpoints: dirty::DirtyObjects<Service>,
     services: orchestrate::Orchestrator,
     new_tasks: allocate::DirtyTasks,
@@ -80,6 +81,7 @@ impl Planner {
         draft.inputs = inputs.clone();
         let mut pools = allocate::Pools::default();
         nodes::run(&mut draft, &mut self.nodes, inputs);
+        cluster::paths::run(&mut draft, &mut self.paths);
         verification::run(&mut draft);
         moves::run(&mut draft);
         volumes::run(&mut draft, &mut self.volumes);
@@ -112,6 +114,7 @@ impl Planner {
             &mut self.node_attachments.last,
             &mut self.task_history.services.last,
             &mut self.versions.last,
+            &mut self.paths.settled,
         ];
         draft.grown_services().for_each(|id| self.scheduler.forget_tasks_of(id));
         for baseline in baselines.into_iter().flatten() {

@@ -14,19 +14,16 @@
 //! safety: a manager that wrongly suspects the leader gets no votes, because the others refuse its pre-vote.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt as _};
 use openraft::async_runtime::watch::{RecvError, WatchReceiver as _};
 use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
 use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
 use skep_proto::v1;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -34,13 +31,6 @@ use super::Inner;
 use super::network::{PortState, Purpose};
 use super::types::{TypeConfig, Vote};
 
-/// A port does not answer if [`PROBE_STEPS`] waits of this length pass. Several short waits instead of a long one, so
-/// that a process that was suspended during a wait still sees an answer that has arrived.
-const PROBE_STEP: Duration = Duration::from_millis(200);
-const PROBE_STEPS: u32 = 4;
-/// The number of connections that one probe opens. More than one, because the kernel repeats a lost packet only after a
-/// second.
-const PROBE_CONNECTIONS: u32 = 3;
 /// Pause before the next probe of a leader that is suspected, but leads.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before the next probe of a leader that did not answer the question whether it leads. It may have just stopped.
@@ -68,34 +58,6 @@ pub(crate) const WHILE_LEADING_KEY: &str = "skep-while-leading";
 const WHILE_LEADING_MAX: Duration = Duration::from_secs(3600);
 /// A Raft id that no manager has. A transfer of leadership to it only ends the leader's lease.
 const NO_MANAGER: u64 = 0;
-
-/// Opens a TCP connection to `address` (`host:port`) and sends no data.
-pub(crate) fn probe_port(address: &str) -> BoxFuture<'static, PortState> {
-    let address = address.to_owned();
-    Box::pin(async move {
-        let mut connections = FuturesUnordered::new();
-        for step in 0..PROBE_STEPS {
-            if step < PROBE_CONNECTIONS {
-                connections.push(TcpStream::connect(address.clone()));
-            }
-            if let Ok(Some(connected)) = timeout(PROBE_STEP, connections.next()).await {
-                return port_state(connected.map(drop));
-            }
-        }
-        PortState::NoAnswer
-    })
-}
-
-fn port_state(connected: io::Result<()>) -> PortState {
-    use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
-    match connected.map_err(|error| error.kind()) {
-        Err(ConnectionRefused) => PortState::Closed,
-        Err(HostUnreachable | NetworkUnreachable | TimedOut) => PortState::NoAnswer,
-        // Other errors have local reasons, for example too many open files. They do not prove that the leader has
-        // failed.
-        Ok(()) | Err(_) => PortState::Open,
-    }
-}
 
 /// The leader's activity, as a follower observes it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -640,17 +602,5 @@ mod tests {
             }
         });
         assert_eq!(pauses, [50, 100, 200, 400, 800]);
-    }
-
-    #[tokio::test]
-    async fn the_port_of_a_stopped_process_is_closed() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        // The process does not call `accept`, but the kernel accepts the connection.
-        assert_eq!(probe_port(&address).await, PortState::Open);
-        drop(listener);
-        assert_eq!(probe_port(&address).await, PortState::Closed);
-        assert_eq!(port_state(Err(io::ErrorKind::HostUnreachable.into())), PortState::NoAnswer);
-        assert_eq!(port_state(Err(io::ErrorKind::AddrNotAvailable.into())), PortState::Open);
     }
 }

@@ -50,7 +50,6 @@ use tonic::transport::Channel;
 
 pub use config::{Config, Timing};
 pub use error::{Error, Result};
-pub use network::PortState;
 pub use service::RaftService;
 
 use failure_detector::FailureDetector;
@@ -112,9 +111,9 @@ pub trait Dialer: Send + Sync + 'static {
     /// The address or this node's certificate is invalid.
     fn channel(&self, address: &str) -> io::Result<Channel>;
 
-    /// Whether the port at `address` accepts a TCP connection. Takes a second at most, and sends no data.
-    fn port(&self, address: &str) -> BoxFuture<'static, PortState> {
-        failure_detector::probe_port(address)
+    /// Opens a TCP connection to `address` (`host:port`), on the path that a channel takes. The caller sets the deadline.
+    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<tokio::net::TcpStream>> {
+        Box::pin(tokio::net::TcpStream::connect(address.to_owned()))
     }
 
     /// The value of the metadata key [`PROOF`] in each call. The [`Authorizer`] of the other manager checks it.

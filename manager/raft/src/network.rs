@@ -10,6 +10,7 @@
 mod chunks;
 mod connections;
 mod heartbeats;
+mod port;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -38,7 +39,7 @@ use super::offload::offload;
 use super::snapshot::{Snapshot, SnapshotData};
 use super::types::{LogId, Node, TypeConfig, Vote};
 use crate::log::store::LogStore;
-pub use connections::PortState;
+pub(crate) use port::PortState;
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 

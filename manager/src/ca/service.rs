@@ -98,7 +98,7 @@ impl CaService {
         }
         let cluster = self.registry.cluster().await?;
         let role = check_token(&request.token, &load(&cluster)?, &cluster)?;
-        if let Some(reason) = node_refusal(request.wire_version) {
+        if let Some(reason) = node_refusal(&cluster, request.wire_version) {
             return Err(Reason::Version.status(reason));
         }
         let issuer = issuer(&cluster)?;

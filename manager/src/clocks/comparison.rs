@@ -37,7 +37,7 @@ pub(crate) struct Comparison {
 
 /// Asks the daemon of a node for its clock, at the port that all nodes have.
 pub(crate) async fn read_node(dialer: &dyn Dialer, node: &Node) -> Option<NodeClock> {
-    let address: IpAddr = node.description().data_path_address.parse().ok()?;
+    let address: IpAddr = node.call_address().parse().ok()?;
     read(dialer, &SocketAddr::new(address, NODE_PORT).to_string(), node).await
 }
 

@@ -26,6 +26,8 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateCluste
             spec.force_rotate = force_rotate;
         }
         let spec = validate::cluster(&next, spec).map_err(errors::invalid)?;
+        let nodes = call.view.state.nodes().map(AsRef::as_ref);
+        validate::data_path(&next, nodes, spec.data_path()).map_err(errors::invalid)?;
         for line in validate::cluster_warnings(&spec, next.spec.as_ref()) {
             tracing::warn!("{line}");
         }

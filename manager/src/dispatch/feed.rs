@@ -34,7 +34,7 @@ const BACKLOG: usize = 1024;
 pub(super) struct Published {
     pub(super) view: View,
     pub(super) delta: Delta,
-    /// The addresses of all managers.
+    /// The addresses of the managers that take sessions.
     pub(super) managers: Arc<[String]>,
     /// The nodes that were removed since the previous state.
     pub(super) removed: Vec<RemovedNode>,
@@ -169,8 +169,10 @@ fn offer(subscribers: &mut Vec<Subscriber>, published: &Arc<Published>) {
     });
 }
 
+/// Sessions don't use the tunnel, so that its restart costs no lease.
 fn managers(view: &View) -> Arc<[String]> {
-    view.state.managers().filter_map(|node| node.manager.as_ref().map(|manager| manager.address.clone())).collect()
+    let addresses = view.state.managers().filter_map(|node| Some(node.manager.as_ref()?.address.clone()));
+    addresses.filter(|address| skep_common::tunnel::socket_address(address).is_none()).collect()
 }
 
 #[cfg(test)]

@@ -22,7 +22,12 @@ pub(super) fn target(control: &Control, state: &State, node: &Node, sessions: us
         return None;
     }
     let is_candidate = |member: &Member| {
-        member.voter && !member.leader && member.id != raft.id() && (!leads || raft.is_reachable(member.id))
+        let is_behind_nat = skep_common::tunnel::socket_address(&member.address).is_some();
+        member.voter
+            && !member.leader
+            && !is_behind_nat
+            && member.id != raft.id()
+            && (!leads || raft.is_reachable(member.id))
     };
     let others: Vec<Member> = raft.members().into_iter().filter(is_candidate).collect();
     let load = SessionLoad { leads, sessions, nodes: state.node_count(), other_followers: others.len() };

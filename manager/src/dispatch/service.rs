@@ -12,8 +12,8 @@ use skep_proto::v1::{
     AttachContainerRequest, AttachContainerResponse, AuthorizeImageRequest, AuthorizeImageResponse,
     DetachContainerRequest, DetachContainerResponse, Empty, GetImageTrustRequest, ImageReferences, ImageTrust,
     LocateImageRequest, LocateImageResponse, Node, NodeBeat, NodeChange, NodeState, NodeStatus, PublishLogsRequest,
-    PublishLogsResponse, ReportImageRequest, ReportImageResponse, ReportRequest, ReportResponse, SessionMessage,
-    SessionRequest, TaskStatus, TaskStatusReport, dispatcher_server, session_message,
+    PublishLogsResponse, Reachability, ReportImageRequest, ReportImageResponse, ReportRequest, ReportResponse,
+    SessionMessage, SessionRequest, TaskStatus, TaskStatusReport, dispatcher_server, session_message,
 };
 use skep_state::State;
 use tokio::sync::mpsc;
@@ -60,7 +60,8 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         wait_for_node(&this.store, &peer.node_id).await?;
         let Registration { description, message, instance_id, follows_redirect } =
             this.receive(request)?.1.into_inner();
-        if let Some(reason) = wire_version::node_refusal(description.wire_version) {
+        let cluster = this.store.view().state.cluster().unwrap_or_default();
+        if let Some(reason) = wire_version::node_refusal(&cluster, description.wire_version) {
             // With this code, the node shows the reason to its user.
             return Err(Status::invalid_argument(reason));
         }
@@ -84,11 +85,12 @@ impl dispatcher_server::Dispatcher for DispatcherService {
             node_quota::REGISTRATION
         };
         this.quotas.spend(&peer.node_id, cost, Instant::now())?;
-        if let (Some(node), Some(instance_id)) = (&known, &instance_id)
-            && clones::has_moved(node, &description, address.as_deref())
-        {
+        let moved = known.as_ref().filter(|node| clones::has_moved(node, &description, address.as_deref()));
+        if let (Some(node), Some(instance_id)) = (moved, &instance_id) {
             clones::require_only_instance(&self.control, node, instance_id).await?;
         }
+        let needs_test =
+            moved.is_some_and(|node| node.reachability() == Reachability::Direct && node.manager.is_none());
         drop(view);
         let known = known.as_ref().map(|node| node.status()).filter(|status| status.state() == NodeState::Ready);
         let change = NodeChange {
@@ -102,6 +104,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
                 ..NodeStatus::default()
             }),
             certificate_role: Some(peer.role.into()),
+            reachability: needs_test.then_some(Reachability::Untested.into()),
             ..NodeChange::default()
         };
         if let Err(status) = this.relay.send(Item::Registration(Box::new(change))).await {

@@ -25,7 +25,7 @@ use skep_proto::v1::{Node, Role};
 use tokio_util::sync::CancellationToken;
 
 use crate::control::{Control, now};
-use crate::nodes::silent_nodes;
+use crate::nodes::{reachability, silent_nodes};
 use crate::peers::remove_member;
 use crate::{certificates, notifications, store};
 
@@ -88,6 +88,7 @@ async fn lead(control: &Control) {
     tokio::join!(
         plan_loop(control),
         silent_nodes::run(control),
+        reachability::run(control),
         demotion_loop(control),
         certificates::run(control),
         notifications::run(control)

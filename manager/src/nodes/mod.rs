@@ -2,5 +2,6 @@
 
 pub(crate) mod announcement;
 pub(crate) mod node_registry;
+pub(crate) mod reachability;
 pub(crate) mod reports;
 pub(crate) mod silent_nodes;

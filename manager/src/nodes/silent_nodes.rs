@@ -201,7 +201,7 @@ fn has_successor(state: &State, node: &Node) -> bool {
     let created = |node: &Node| node.meta().created_at();
     let is_ready = |node: &Node| node.status().state() == NodeState::Ready;
     let is_later = |other: &Node| is_ready(other) || created(other) > created(node);
-    state.nodes_at(&node.description().data_path_address).any(|other| other.id != node.id && is_later(other))
+    state.nodes_at(&node.call_address()).any(|other| other.id != node.id && is_later(other))
 }
 
 /// Probes a node until it is removed, and stores each answer in `control.liveness`.
@@ -333,7 +333,7 @@ async fn probe_from_managers(control: &Control, node: &Node, turns: &Turns) -> (
         }
         PortAnswer::None
     };
-    let (from_here, from_others) = (pin!(probe(node)), pin!(from_others));
+    let (from_here, from_others) = (pin!(probe(control, node)), pin!(from_others));
     match select(from_here, from_others).await {
         Either::Left(((PortAnswer::None, _), from_others)) => (from_others.await, None),
         Either::Left((answer, _)) => answer,
@@ -353,11 +353,15 @@ async fn probe_from(channel: Channel, node_id: &NodeId) -> PortAnswer {
 }
 
 /// Opens a TCP connection to a node, and returns it if the node accepts.
-pub(crate) async fn probe(node: &Node) -> (PortAnswer, Option<TcpStream>) {
-    let address =
-        node.description.as_ref().and_then(|description| description.data_path_address.parse::<IpAddr>().ok());
-    let Some(address) = address else { return (PortAnswer::None, None) };
-    match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(SocketAddr::new(address, NODE_PORT))).await {
+pub(crate) async fn probe(control: &Control, node: &Node) -> (PortAnswer, Option<TcpStream>) {
+    let Ok(address) = node.call_address().parse() else { return (PortAnswer::None, None) };
+    probe_at(control, address).await
+}
+
+/// The same for an address.
+pub(super) async fn probe_at(control: &Control, address: IpAddr) -> (PortAnswer, Option<TcpStream>) {
+    let connect = control.dialer.connect(&SocketAddr::new(address, NODE_PORT).to_string());
+    match tokio::time::timeout(CONNECT_TIMEOUT, connect).await {
         Ok(Ok(stream)) => (PortAnswer::Accepted, Some(stream)),
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => (PortAnswer::Refused, None),
         Ok(Err(_)) | Err(_) => (PortAnswer::None, None),

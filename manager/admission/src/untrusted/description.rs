@@ -10,9 +10,11 @@ use prost::Message;
 use skep_common::labels::Permission;
 use skep_common::reach::MAX_NODE_ADDRESSES;
 use skep_common::text;
+use skep_common::tunnel::is_tunnel_address;
 use skep_proto::v1::{Node, NodeDescription, NodeState, Platform, Resources, Role, ServicePermissions, SessionRequest};
 
 use super::checked::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, Reporter, Untrusted, at_most, optional_id};
+use crate::membership::may_share_address;
 
 /// Size limit of a description in bytes.
 const MAX_BYTES: usize = 64 << 10;
@@ -197,7 +199,8 @@ impl Claimant<'_> {
         let invalid = || Error::Invalid("data path address");
         let address: IpAddr = reported.parse().map_err(|_| invalid())?;
         let canonical = address.to_canonical();
-        if canonical.is_unspecified() || canonical.is_multicast() || canonical == Ipv4Addr::BROADCAST {
+        let is_reserved = canonical == Ipv4Addr::BROADCAST || is_tunnel_address(canonical);
+        if canonical.is_unspecified() || canonical.is_multicast() || is_reserved {
             return Err(invalid());
         }
         let has_it = |description: &NodeDescription| {
@@ -208,7 +211,8 @@ impl Claimant<'_> {
         if is_proven || self.is_manager() || has_it(self.node.description()) {
             return Ok(address);
         }
-        match self.rival(self.source.state.nodes_at(reported)) {
+        let (state, source) = (self.source.state, self.source.address);
+        match self.rival(state.nodes_at(reported).filter(|owner| !may_share_address(state, owner, source))) {
             Some(owner) => Err(Error::AddressInUse { address, owner: owner.id().to_owned() }),
             None if canonical.is_loopback() => Err(invalid()),
             None => Ok(address),

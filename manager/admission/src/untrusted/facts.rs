@@ -33,17 +33,34 @@ const MAX_DISK_CONSUMERS: usize = 9;
 const MAX_BUSY_TASKS: usize = 1000;
 /// The most nodes in each list of a fault of the overlay network.
 const MAX_SILENT_NODES: usize = 32;
+/// The most nodes to which one node gets a relay.
+const MAX_BLOCKED_NODES: usize = 256;
 /// The longest time that a router needs to notice that a service fails.
 const MAX_UNNOTICED_SECONDS: u32 = 120;
 
 /// The facts, as those of the sender.
 pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
-    let NodeFacts { id: _, meta: _, faults, volumes, moves, standby, images, floating, mut busy_task_ids } = facts;
+    let NodeFacts {
+        id: _,
+        meta: _,
+        faults,
+        volumes,
+        moves,
+        standby,
+        images,
+        floating,
+        mut busy_task_ids,
+        mut blocked_node_ids,
+    } = facts;
+    // A lie only sends the node's own traffic through a relay.
+    blocked_node_ids.truncate(MAX_BLOCKED_NODES);
+    blocked_node_ids.retain(|id| id != source.node_id.as_str() && source.state.node(NodeId::new(id)).is_some());
     // A lie delays the stop of a task by its drain timeout at most.
     busy_task_ids.truncate(MAX_BUSY_TASKS);
     busy_task_ids.retain(|id| source.state.task(TaskId::new(id)).is_some_and(|task| task.http_port.is_some()));
     NodeFacts {
         busy_task_ids,
+        blocked_node_ids,
         floating: floating.map(checked_floating),
         id: source.node_id.to_string(),
         meta: None,

@@ -6,6 +6,7 @@
 
 mod addresses;
 mod container;
+mod data_path;
 mod error;
 mod fields;
 mod files;
@@ -40,6 +41,7 @@ use skep_state::{State, UsePeriod};
 
 use crate::access::squatting;
 pub use addresses::check_added_networks;
+pub use data_path::{data_path, plain_data_path_warning};
 pub use error::Error;
 use error::invalid;
 use fields::{MAX_DURATION, MAX_NAME, annotations, check_name};

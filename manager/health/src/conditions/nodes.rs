@@ -476,7 +476,11 @@ fn count_files(node: &Node, volume: &str) -> String {
 fn overlay(state: &State, node: &Node, fault: &OverlayFault, peers: &[Arc<Node>]) -> Finding {
     let is_plain = peers.iter().any(|peer| fault.node_ids.contains(&peer.id));
     let port = defaults::data_path_port(state);
-    let (networks, port) = if is_plain { ("overlay", port) } else { ("encrypted", port.saturating_add(1)) };
+    let (networks, port) = match (defaults::is_encrypted(state), is_plain) {
+        (true, _) => ("overlay", port.saturating_add(1)),
+        (false, true) => ("overlay", port),
+        (false, false) => ("encrypted", port.saturating_add(1)),
+    };
     let predicate =
         format!("has packet loss on {networks} networks to {}", names(peers.iter().map(|peer| peer.name())));
     let hint = match peers.first().filter(|_| peers.iter().all(|peer| absence(state, peer).is_some())) {

@@ -5,16 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::bytes::Bytes;
+use skep_domain::defaults;
 use skep_domain::nodes::is_unreachable;
 use skep_domain::routing::{self, record};
 use skep_proto::id::{Id, NetworkId, NodeId, OwnedNetworkId, OwnedNodeId, OwnedTaskId, ServiceId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{Assignment, AssignmentKey, AssignmentKind, Node, Service, Task};
-use skep_state::{Difference, State};
+use skep_state::{Difference, Pair, State};
 
 use super::network::{self, Scope};
 use super::tasks::is_assigned;
-use super::{AssignmentSet, all_routes, confinement, is_small, labels_for_nodes};
+use super::{AssignmentSet, all_routes, confinement, is_small, labels_for_nodes, tunnel};
 use crate::images::{copies, requests};
 
 /// The changes of assignments between two states.
@@ -74,6 +75,7 @@ impl Delta {
             nodes: changes.nodes,
             keepers: copies::affected(old, new, &difference).into_iter().map(NodeId::to_owned).collect(),
             all_nodes: difference.cluster
+                || difference.nodes.iter().any(changes_peer_of_all)
                 || difference.has_replaced_files()
                 || difference.networks.iter().any(|(_, new)| new.is_none())
                 || is_small(old) != is_small(new)
@@ -136,6 +138,12 @@ impl Delta {
         let others = hosts.chain(managers).map(NodeId::to_owned);
         Some(self.nodes.iter().chain(&self.keepers).chain(self.tasks.keys()).cloned().chain(others).collect())
     }
+}
+
+/// Whether a node has changed that is, or was, a peer of all others in the tunnel.
+fn changes_peer_of_all((old, new): &Pair<Node>) -> bool {
+    let shown = |node: &Option<Arc<Node>>| node.as_deref().filter(|node| node.is_indirect()).map(tunnel::peer);
+    shown(old) != shown(new)
 }
 
 /// The changed assignments of one network. `None`: the assignment is removed.
@@ -225,6 +233,12 @@ impl Changes<'_> {
         for (old, new) in &difference.nodes {
             self.node(old.as_deref(), new.as_deref());
             self.nodes.extend(old.iter().chain(new).map(|node| node.id().to_owned()));
+        }
+        if !difference.nodes.is_empty() {
+            self.nodes.extend(self.new.indirect_nodes().map(|node| node.id().to_owned()));
+        }
+        if defaults::is_encrypted(self.old) != defaults::is_encrypted(self.new) {
+            self.new.nodes().for_each(|node| self.node(self.old.node(node.id()).as_deref(), Some(node)));
         }
         for id in difference.hosts() {
             self.node(self.old.node(id).as_deref(), self.new.node(id).as_deref());
@@ -342,8 +356,9 @@ impl Changes<'_> {
         let Some(id) = new.or(old).map(|node| node.id()) else { return };
         let attachments = [old, new].into_iter().flatten().flat_map(|node| &node.attachments);
         for network in attachments.map(|attachment| attachment.network_id()).collect::<BTreeSet<_>>() {
-            let item = |node: Option<&Node>| node.and_then(|node| network::peer(node, network));
-            let (before, after, key) = (item(old), item(new), || (AssignmentKind::Peer, id.to_string()));
+            let item = |state, node: Option<&Node>| node.and_then(|node| network::peer(state, node, network));
+            let (before, after, key) =
+                (item(self.old, old), item(self.new, new), || (AssignmentKind::Peer, id.to_string()));
             if network::is_divided(self.new, network) {
                 let of_host = |state: &State, peer: &Option<Kind>| peer.clone().filter(|_| state.is_host(network, id));
                 let shown = of_host(self.new, &after);
@@ -355,8 +370,8 @@ impl Changes<'_> {
                 self.put(network, Scope::Whole, key(), after);
             }
         }
-        let path = |node: &Node| (network::data_path_address(node).to_owned(), is_unreachable(node));
-        if old.map(path) != new.map(path) {
+        let path = |state, node: Option<&Node>| node.map(|node| (tunnel::vtep(state, node), is_unreachable(node)));
+        if path(self.old, old) != path(self.new, new) {
             let (before, after) = (self.old, self.new);
             after.tasks_of_node(id).for_each(|task| self.task(before.task(task.id()).as_deref(), Some(task.as_ref())));
         }

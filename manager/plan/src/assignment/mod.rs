@@ -14,6 +14,7 @@ pub mod images;
 mod network;
 mod node;
 mod tasks;
+mod tunnel;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -80,6 +81,7 @@ fn own(
         moves: crate::moves::orders(state, node.id()),
         standby: crate::standby::orders(state, node.id()),
         data_path_port: defaults::data_path_port(state),
+        tunnel: tunnel::assignment(state, node),
         volumes: skep_domain::volumes::claims(state, node.id()),
         renew_certificate: outdated.map_or(0, |cluster| cluster.ca_version),
         image_requests: requests::of_node(state, node.id()),

@@ -4,6 +4,7 @@ use prost::Message;
 use prost::bytes::Bytes;
 use skep_common::template;
 use skep_domain::allocate::is_mesh;
+use skep_domain::defaults;
 use skep_domain::nodes::is_unreachable;
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::{
@@ -11,6 +12,8 @@ use skep_proto::v1::{
     ServiceAssignment, ServiceEndpoint, Task, assignment::Kind,
 };
 use skep_state::{Owner, State};
+
+use super::tunnel::vtep;
 
 /// Maximum size in bytes of a part of a change, unless a single item is larger. Much less than the maximum message
 /// size.
@@ -48,7 +51,7 @@ fn items_in(state: &State, network_id: &NetworkId, scope: Scope) -> Vec<Assignme
     // All nodes and running tasks on the network own an address there.
     let holders = state.addresses_of(network_id).filter_map(|(_, owner)| match owner {
         Owner::Node(id) if scope == Scope::Entry && !state.is_host(network_id, id) => None,
-        Owner::Node(id) => peer(state.node(id)?.as_ref(), network_id),
+        Owner::Node(id) => peer(state, state.node(id)?.as_ref(), network_id),
         Owner::Task(id) => {
             let task = state.task(id)?;
             debug_assert!(!task.observed().is_terminal(), "task {id} has ended, and still owns an address");
@@ -112,20 +115,21 @@ fn subnets_with_gateways(network: &Network) -> Vec<String> {
 }
 
 /// The assignment for a node, if it is on the network.
-pub(super) fn peer(node: &Node, network_id: &NetworkId) -> Option<Kind> {
+pub(super) fn peer(state: &State, node: &Node, network_id: &NetworkId) -> Option<Kind> {
     let attachment = node.attachments.iter().find(|attachment| attachment.network_id() == network_id)?;
     Some(Kind::Peer(NetworkPeer {
         node_id: node.id.clone(),
-        data_path_address: data_path_address(node).to_owned(),
+        vtep: vtep(state, node),
+        endpoint: if defaults::is_encrypted(state) {
+            node.description().data_path_address.clone()
+        } else {
+            String::new()
+        },
         balancer: attachment.address.clone(),
         tunnel_key: node.description().tunnel_key.clone(),
         path_mtu: node.description().path_mtu,
         lost: is_unreachable(node),
     }))
-}
-
-pub(super) fn data_path_address(node: &Node) -> &str {
-    &node.description().data_path_address
 }
 
 /// The assignment for a service, if it is on the network.
@@ -174,7 +178,7 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
         service_id: task.service_id.clone(),
         name: task.name.clone(),
         node_id: task.node_id.clone(),
-        data_path_address: state.node_of(task).map(|node| data_path_address(&node).to_owned()).unwrap_or_default(),
+        vtep: state.node_of(task).map(|node| vtep(state, &node)).unwrap_or_default(),
         address: attached.address.clone(),
         ipv6_address: attached.ipv6_address.clone(),
         ready,

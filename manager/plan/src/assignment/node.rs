@@ -150,7 +150,7 @@ impl NodeAssignments {
         let (networks, set) = own(state, &node, self.image_copies.clone(), !self.routes.is_empty());
         let subscribe = |id: OwnedNetworkId| {
             let scope = Scope::of(state, &id, node.id());
-            let own_peer = match network::peer(&node, &id) {
+            let own_peer = match network::peer(state, &node, &id) {
                 Some(Kind::Peer(peer)) if scope == Scope::Entry => Some(peer),
                 _ => None,
             };

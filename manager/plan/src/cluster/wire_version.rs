@@ -26,11 +26,12 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
 /// ```
 /// use skep_plan::cluster::wire_version::node_refusal;
 ///
-/// assert_eq!(node_refusal(6), None);
-/// assert!(node_refusal(5).is_some_and(|reason| reason.contains("newer version of Skep")));
+/// let plain = skep_proto::v1::Cluster::default();
+/// assert_eq!(node_refusal(&plain, 6), None);
+/// assert!(node_refusal(&plain, 5).is_some_and(|reason| reason.contains("newer version of Skep")));
 /// ```
-pub fn node_refusal(binary: u32) -> Option<String> {
-    let oldest = formats::OLDEST_WIRE;
+pub fn node_refusal(cluster: &Cluster, binary: u32) -> Option<String> {
+    let oldest = if cluster.is_encrypted() { formats::TUNNEL_ADDRESSES } else { formats::OLDEST_WIRE };
     (binary < oldest).then(|| {
         format!(
             "the node is too old for this swarm, which needs wire version {oldest}: install a newer version of Skep"

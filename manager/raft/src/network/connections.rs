@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
 
+use super::port::{PortState, probe_port};
 use crate::codec::MAX_MESSAGE_BYTES;
 use crate::progress::AcknowledgedEntries;
 use crate::{Dialer, PROOF};
@@ -45,7 +46,7 @@ pub(crate) type AddressFn<T> = Box<dyn Fn(&str) -> T + Send + Sync>;
 pub(crate) struct Connect {
     /// Creates a connection that connects when it is used.
     pub(crate) open: AddressFn<io::Result<Connection>>,
-    /// See [`Dialer::port`].
+    /// See [`probe_port`].
     pub(crate) port: AddressFn<BoxFuture<'static, PortState>>,
 }
 
@@ -62,18 +63,7 @@ pub(crate) fn connect_with(dialer: Arc<dyn Dialer>) -> Connect {
         });
         Ok(Connection::new(channel.map_err(|error| tonic::Status::from_error(error.into()))))
     };
-    Connect { open: Box::new(open), port: Box::new(move |address| port_dialer.port(address)) }
-}
-
-/// How a manager's port answers a TCP connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PortState {
-    /// The kernel accepts the connection. The manager's process runs, but may be slow.
-    Open,
-    /// The kernel refuses the connection. The process has stopped.
-    Closed,
-    /// There is no answer. The machine or the network has failed.
-    NoAnswer,
+    Connect { open: Box::new(open), port: Box::new(move |address| probe_port(Arc::clone(&port_dialer), address)) }
 }
 
 /// The purpose of a connection. Each has its own connection to a manager.
@@ -158,7 +148,7 @@ impl ConnectionPool {
         }
     }
 
-    /// See [`Dialer::port`].
+    /// See [`probe_port`].
     pub(crate) fn port(&self, address: &str) -> BoxFuture<'static, PortState> {
         (self.connect.port)(address)
     }

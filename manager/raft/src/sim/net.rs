@@ -22,9 +22,9 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service as _;
 
-use crate::network::{Connect, Connection};
+use crate::RaftService;
+use crate::network::{Connect, Connection, PortState};
 use crate::types::Runtime;
-use crate::{PortState, RaftService};
 
 /// The delay of messages in a healthy network.
 pub(super) const HEALTHY: Delay =

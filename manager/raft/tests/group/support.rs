@@ -13,7 +13,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use skep_net_testkit::until;
-use skep_raft::{Config, Dialer, Error, PortState, Raft, SnapshotFn, StateMachine};
+use skep_raft::{Config, Dialer, Error, Raft, SnapshotFn, StateMachine};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -152,15 +152,15 @@ impl Dialer for PlainDialer {
         Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).connect_with_connector_lazy(connect))
     }
 
-    fn port(&self, address: &str) -> BoxFuture<'static, PortState> {
+    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<TcpStream>> {
         let to = self.net.addresses.lock().unwrap().get(address).copied().unwrap_or(0);
         let (is_cut, address) = (self.net.is_cut(self.me, to), address.to_owned());
         Box::pin(async move {
             if is_cut {
                 tokio::time::sleep(CONNECT_TIMEOUT).await;
-                return PortState::NoAnswer;
+                return Err(io::ErrorKind::TimedOut.into());
             }
-            TcpStream::connect(&address).await.map_or(PortState::Closed, |_| PortState::Open)
+            TcpStream::connect(&address).await
         })
     }
 }

@@ -657,7 +657,7 @@ fn a_node_is_told_what_it_needs_and_no_more() {
     });
     let endpoint = endpoint.unwrap();
     assert!(endpoint.ready);
-    assert_eq!((endpoint.node_id.as_str(), endpoint.data_path_address.as_str()), ("node0", "192.0.2.1"));
+    assert_eq!((endpoint.node_id.as_str(), endpoint.vtep.as_str()), ("node0", "192.0.2.1"));
 }
 
 #[test]
