@@ -131,6 +131,11 @@ pub fn forget(run_dir: &Path, data_dir: &Path) {
     }
 }
 
+/// The assignments that the node's worker has stored, for a process without a worker. Empty outside of a swarm.
+pub fn stored_assignments(run_dir: &Path) -> Assignments {
+    load_assignments(&run_dir.join(ASSIGNMENTS))
+}
+
 /// Applies the network configuration that an earlier daemon has stored, on a node whose worker can't start. Until the
 /// swarm's part of the configuration is known, the network of no container can change.
 pub fn restore_network(run_dir: &Path, facts: network_config::LocalNode, engine: &Engine) {
@@ -267,7 +272,9 @@ impl Worker {
         };
         let (others, lost) = (watch::Sender::default(), watch::Sender::default());
         floating::start(Arc::clone(&worker.0), config.floating_hook, Arc::clone(&router.fails), monitor.silent_peers());
-        let nodes = reachability::watch(worker.0.link.connected.subscribe(), others.subscribe(), lost.clone());
+        let (tunnel_sockets, blocked) = (network.driver().tunnel_sockets(), network.driver().blocked_peers());
+        let nodes =
+            reachability::watch(tunnel_sockets, worker.0.link.connected.subscribe(), others.subscribe(), lost.clone());
         let (peers, sources) = (watch::Sender::default(), worker.0.peer_sources.subscribe());
         let introduce = introductions::introduce(
             local.underlay.address,
@@ -293,6 +300,7 @@ impl Worker {
             Box::pin(configure_network),
             Box::pin(introduce),
             Box::pin(nodes),
+            Box::pin(peers::blocked::report(worker.0.facts.clone(), blocked, assigned.subscribe())),
             Box::pin(boot::run(Arc::clone(&worker.0), config.data_dir, config.node_id.clone(), config.keep_secrets)),
             Box::pin(router.run(config.router)),
             Box::pin(save_changes(file, assigned.subscribe())),

@@ -49,7 +49,7 @@ impl RemoteTasks {
     }
 }
 
-/// Calls `update` at once, and after each change. `nodes`: data-path addresses by node id. Runs until it is dropped.
+/// Calls `update` at once, and after each change. `nodes`: addresses by node id. Runs until it is dropped.
 pub(super) async fn follow(connector: &dyn Connector, nodes: BTreeMap<String, IpAddr>, update: impl Fn(&RemoteTasks)) {
     let connect = |(id, address): (String, IpAddr)| {
         let channel = connector.node(&SocketAddr::new(address, PORT).to_string(), NodeId::new(&id)).ok()?;

@@ -67,11 +67,11 @@ pub(super) fn to_start(stored: &Assignments, own_id: &str) -> (Assignments, Vec<
     (started, waiting)
 }
 
-/// The data-path addresses of the other nodes with endpoints, by node id.
+/// The VTEPs of the other nodes with endpoints, by node id.
 pub(super) fn remote_nodes(restored: &Assignments, own_id: &str) -> BTreeMap<String, IpAddr> {
     let nodes = restored.kinds().filter_map(|kind| match kind {
         Kind::Endpoint(endpoint) if endpoint.node_id != own_id => {
-            Some((endpoint.node_id.clone(), endpoint.data_path_address.parse().ok()?))
+            Some((endpoint.node_id.clone(), endpoint.vtep.parse().ok()?))
         }
         _ => None,
     });

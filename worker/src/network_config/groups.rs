@@ -7,7 +7,7 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use skep_proto::id::{Id, NetworkId, NodeId, OwnedId, OwnedNetworkId, OwnedServiceId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{Assignment, Network, NetworkAssignment, Node};
+use skep_proto::v1::{Assignment, Network, NetworkAssignment, NetworkPeer, Node};
 
 use crate::assignments::{Items, Key};
 
@@ -84,6 +84,14 @@ impl Groups {
             Some(Kind::Network(network)) => Some((network, &group.peers)),
             _ => None,
         }
+    }
+
+    /// The nodes on all networks. One that is on several comes several times.
+    pub(super) fn peers(&self) -> impl Iterator<Item = &NetworkPeer> {
+        self.networks.values().flat_map(|group| group.peers.values()).filter_map(|item| match &item.kind {
+            Some(Kind::Peer(peer)) => Some(peer),
+            _ => None,
+        })
     }
 
     /// A service, or its tasks if the service is on no network of this node.

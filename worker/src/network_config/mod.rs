@@ -6,6 +6,7 @@
 
 mod confinement;
 mod groups;
+mod tunnel;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,9 +16,9 @@ use ipnet::IpNet;
 use skep_common::labels;
 use skep_net_plan::{
     Attachment, BoundPort, Callers, Desired, Endpoint, HostPort, Ipv4Net, Ipv6, Naming, Network, NodePort, Overlay,
-    Peer, Protocol, PublishedPort, RouterAccess, Sandbox, Service, ServiceNetwork, Sources, Underlay, Upstream,
+    Peer, Protocol, PublishedPort, RouterAccess, Sandbox, Service, ServiceNetwork, Sources, Tunnel, Underlay, Upstream,
 };
-use skep_proto::id::{OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
+use skep_proto::id::{NodeId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
     self, Assignment, AssignmentKind, NetworkAssignment, PublishMode, ServiceEndpoint, TaskAssignment, TaskState,
@@ -50,11 +51,40 @@ struct ChosenAddress {
     ipv6: Ipv6Addr,
 }
 
+/// How this node sends the packets of overlay networks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DataPath {
+    /// From this data-path address.
+    Plain(IpAddr),
+    /// From this tunnel address. Without one, the node can use no overlay network.
+    Encrypted(Option<IpAddr>),
+}
+
+impl DataPath {
+    fn of(node: Option<&v1::NodeAssignment>, local: &LocalNode) -> Self {
+        match node.and_then(|node| node.tunnel.as_ref()) {
+            Some(tunnel) => Self::Encrypted(tunnel.address.parse().ok()),
+            None => Self::Plain(local.underlay.address),
+        }
+    }
+
+    fn vtep(self) -> Option<IpAddr> {
+        match self {
+            Self::Plain(address) => Some(address),
+            Self::Encrypted(address) => address,
+        }
+    }
+}
+
 /// Computes the desired network configuration for successive sets of assignments.
 #[derive(Debug)]
 pub struct ConfigBuilder {
     facts: LocalNode,
     groups: Groups,
+    /// The node's own assignment, from which `data_path` and `tunnel` were computed.
+    node: Option<v1::NodeAssignment>,
+    data_path: DataPath,
+    tunnel: Option<Arc<Tunnel>>,
     /// `None`: the network's assignment is invalid.
     networks: BTreeMap<OwnedNetworkId, Option<Arc<Network>>>,
     /// By id, in the form of the network driver.
@@ -69,6 +99,9 @@ impl ConfigBuilder {
     /// A builder without assignments.
     pub fn new(facts: LocalNode) -> Self {
         Self {
+            node: None,
+            data_path: DataPath::of(None, &facts),
+            tunnel: None,
             facts,
             groups: Groups::default(),
             networks: BTreeMap::new(),
@@ -92,6 +125,7 @@ impl ConfigBuilder {
             generation: assignments.generation,
             swarm: Some(self.facts.node_id.to_string()),
             underlay: self.facts.underlay.clone(),
+            tunnel: self.tunnel.clone(),
             peer_sources: BTreeMap::new(),
             listeners: BTreeSet::new(),
             gateway: self.facts.gateway,
@@ -165,18 +199,29 @@ impl ConfigBuilder {
 
     /// Computes the networks and services whose assignments have changed.
     fn update_groups(&mut self, assignments: &Assignments) {
+        let data_path = DataPath::of(assignments.node(), &self.facts);
+        if data_path != self.data_path {
+            // All networks and endpoints depend on it.
+            let sandboxes = std::mem::take(&mut self.sandboxes);
+            *self = Self { data_path, sandboxes, ..Self::new(self.facts.clone()) };
+        }
         let changed = self.groups.update(assignments.items());
+        if !changed.networks.is_empty() || self.node.as_ref() != assignments.node() {
+            self.node = assignments.node().cloned();
+            let tunnel = self.node.as_ref().and_then(|node| tunnel::tunnel(node, self.groups.peers(), &self.facts));
+            self.tunnel = tunnel.map(Arc::new);
+        }
         for id in changed.networks {
             match self.groups.network(&id) {
                 Some((assigned, peers)) => {
-                    let made = network(assigned, peers, &self.facts).map(Arc::new);
+                    let made = network(assigned, peers, &self.facts.node_id, data_path).map(Arc::new);
                     self.networks.insert(id, made);
                 }
                 None => drop(self.networks.remove(&id)),
             }
         }
         for id in changed.services {
-            match self.groups.service(&id).and_then(|group| service(&id, group, self.facts.underlay.address)) {
+            match self.groups.service(&id).and_then(|group| service(&id, group, data_path.vtep()?)) {
                 Some(made) => drop(self.services.insert(id.to_string(), Arc::new(self.with_own_address(made)))),
                 None => drop(self.services.remove(id.as_str())),
             }
@@ -196,7 +241,7 @@ impl ConfigBuilder {
     fn with_own_address(&self, mut service: Service) -> Service {
         for endpoint in service.endpoints.iter_mut().filter(|endpoint| endpoint.node_id == self.facts.node_id.as_str())
         {
-            endpoint.underlay = self.facts.underlay.address;
+            endpoint.underlay = self.data_path.vtep().unwrap_or(endpoint.underlay);
         }
         service
     }
@@ -242,20 +287,26 @@ fn publishes_ports(task: &v1::Task) -> bool {
 
 /// The address of another node. `None` if this node, with the address `own`, can't send to it: the kernel refuses an
 /// address of the other IP version, and that error would stop the changes of the whole network.
-fn underlay_address(reported: &str, own: IpAddr) -> Option<IpAddr> {
+fn same_family(reported: &str, own: IpAddr) -> Option<IpAddr> {
     reported.parse().ok().filter(|address: &IpAddr| address.is_ipv4() == own.is_ipv4())
 }
 
 /// Returns `None` if the subnet or this node's own address on it is invalid.
-fn network(assigned: &NetworkAssignment, peers: &ById<v1::Node>, facts: &LocalNode) -> Option<Network> {
+fn network(
+    assigned: &NetworkAssignment,
+    peers: &ById<v1::Node>,
+    own_id: &NodeId,
+    data_path: DataPath,
+) -> Option<Network> {
+    let vtep = data_path.vtep()?;
     let peers = peers.values().filter_map(|item| match &item.kind {
         Some(Kind::Peer(peer)) => Some(peer),
         _ => None,
     });
-    let (own, others): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.node_id == facts.node_id.as_str());
+    let (own, others): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.node_id == own_id.as_str());
     let peer = |assigned: &v1::NetworkPeer| {
         let peer = Peer {
-            underlay: underlay_address(&assigned.data_path_address, facts.underlay.address)?,
+            underlay: same_family(&assigned.vtep, vtep)?,
             balancer: assigned.balancer.parse().ok()?,
             tunnel_key: assigned.tunnel_key.as_ref().try_into().ok(),
             path_mtu: Some(assigned.path_mtu).filter(|mtu| *mtu != 0),
@@ -284,7 +335,8 @@ fn network(assigned: &NetworkAssignment, peers: &ById<v1::Node>, facts: &LocalNo
         internal: assigned.internal,
         // Managers refuse invalid options.
         mtu: skep_proto::network::mtu(&assigned.driver_options).ok().flatten(),
-        encrypted: skep_proto::network::is_encrypted(&assigned.driver_options),
+        encrypted: matches!(data_path, DataPath::Encrypted(_))
+            || skep_proto::network::is_encrypted(&assigned.driver_options),
         peers: others.into_iter().filter_map(peer).collect(),
     }))
 }
@@ -372,7 +424,7 @@ fn endpoint_without_addresses(assigned: &ServiceEndpoint, traffic_state: i32, ow
         name: assigned.name.clone(),
         hostname: assigned.hostname.clone(),
         node_id: assigned.node_id.clone(),
-        underlay: underlay_address(&assigned.data_path_address, own)?,
+        underlay: same_family(&assigned.vtep, own)?,
         ready: assigned.ready && assigned.traffic_state == traffic_state,
         addresses: BTreeMap::new(),
     })
@@ -457,7 +509,7 @@ mod tests {
         let peer = |node_id: &str, address: &str, balancer: &str| {
             self::put(Kind::Peer(NetworkPeer {
                 node_id: node_id.into(),
-                data_path_address: address.into(),
+                vtep: address.into(),
                 balancer: balancer.into(),
                 ..NetworkPeer::default()
             }))
@@ -476,7 +528,7 @@ mod tests {
             task_id: task_id.into(),
             service_id: service_id.into(),
             name: format!("{service_id}.{task_id}"),
-            data_path_address: "192.0.2.1".into(),
+            vtep: "192.0.2.1".into(),
             address: address.into(),
             ready,
             ..ServiceEndpoint::default()

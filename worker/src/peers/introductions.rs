@@ -1,5 +1,5 @@
-//! Finds out from which addresses the packets of other nodes arrive. A node accepts VXLAN packets from other nodes
-//! only.
+//! Finds out from which addresses the packets of other nodes arrive, with the plain data path. A node accepts VXLAN
+//! packets from other nodes only.
 //!
 //! With NAT, the source of a node's packets may differ from its data-path address: on a cloud, packets to a public
 //! address come from the public address, and those to a private address from the private one. So a node behind NAT
@@ -77,9 +77,10 @@ impl PeerSources {
     }
 }
 
-/// The data-path addresses of the other nodes on this node's networks.
+/// The data-path addresses of the other nodes on this node's unencrypted networks.
 pub(crate) fn peers(desired: &Desired) -> NodeAddresses {
-    let overlays = desired.networks.values().filter_map(|network| network.overlay());
+    let overlays =
+        desired.networks.values().filter_map(|network| network.overlay()).filter(|network| !network.encrypted);
     overlays.flat_map(|network| &network.peers).map(|(id, peer)| (id.as_str().into(), peer.underlay)).collect()
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_net_plan::{Desired, Endpoint, Service};
-use skep_netdrv::{SilentPeers, probe_machines};
+use skep_netdrv::{SilentPeers, TunnelSockets, probe_machines};
 use tokio::sync::watch;
 
 /// Time between two checks without a manager, and with one. With a manager, only nodes that never answered are checked.
@@ -24,6 +24,7 @@ type FailureCounts = BTreeMap<IpAddr, u8>;
 
 /// Checks the nodes `others`, and publishes in `lost` those that are not reachable.
 pub(crate) async fn watch(
+    sockets: TunnelSockets,
     mut connected: watch::Receiver<Option<String>>,
     mut others: watch::Receiver<BTreeSet<IpAddr>>,
     lost: watch::Sender<BTreeSet<IpAddr>>,
@@ -34,7 +35,7 @@ pub(crate) async fn watch(
         let addresses = others.borrow_and_update().clone();
         known.retain(|address, _| addresses.contains(address));
         let asked = addresses.into_iter().filter(|address| !has_manager || !known.contains_key(address)).collect();
-        for (address, answered) in probe_machines(asked).await {
+        for (address, answered) in probe_machines(&sockets, asked).await {
             count_answer(&mut known, address, answered);
         }
         let now = if has_manager { BTreeSet::new() } else { unreachable(&known) };
@@ -71,10 +72,10 @@ fn unreachable(known: &FailureCounts) -> BTreeSet<IpAddr> {
     known.iter().filter(|(_, missed)| **missed >= MAX_MISSED).map(|(address, _)| *address).collect()
 }
 
-/// The data-path addresses of other nodes with tasks of services.
+/// The VTEPs of other nodes with tasks of services.
 pub(crate) fn others(desired: &Desired) -> BTreeSet<IpAddr> {
     let endpoints = desired.services.values().flat_map(|service| &service.endpoints);
-    endpoints.map(|endpoint| endpoint.underlay).filter(|address| *address != desired.underlay.address).collect()
+    endpoints.map(|endpoint| endpoint.underlay).filter(|address| *address != desired.vtep()).collect()
 }
 
 /// Marks the tasks of lost nodes as not ready.
