@@ -1,12 +1,16 @@
 //! The nodes of the swarm.
 
+use std::net::SocketAddr;
+
 use skep_common::phrases::NodeProblem;
+use skep_common::tunnel::is_tunnel_address;
 use skep_model::docker::{
     Node, NodeSpec, NodeSpecAvailabilityEnum as Availability, NodeSpecRoleEnum as Role, NodeState, Reachability,
     TlsInfo,
 };
 use skep_model::moves::{DrainOutlook, ForecastQuery, NeededMove};
-use skep_model::swarm::{DrainQuery, NodeCertificate};
+use skep_model::paths::{NodePath, PathsQuery};
+use skep_model::swarm::{DrainQuery, NodeCertificate, NodeDetails};
 
 use crate::{Client, Filters, Result, escape};
 
@@ -23,6 +27,22 @@ impl Nodes<'_> {
     /// Reads a node.
     pub async fn get(self, node: &str) -> Result<Node> {
         self.0.get(path(node)).json().await
+    }
+
+    /// Like [`Self::list`], with what Docker's type lacks.
+    pub async fn list_details(self, filters: &Filters) -> Result<Vec<NodeDetails>> {
+        self.0.get("/nodes").filters(filters).json().await
+    }
+
+    /// Like [`Self::get`], with what Docker's type lacks.
+    pub async fn details(self, node: &str) -> Result<NodeDetails> {
+        self.0.get(path(node)).json().await
+    }
+
+    /// Measures the network paths from one node, or from all, to the others.
+    pub async fn paths(self, from: Option<&Node>) -> Result<Vec<NodePath>> {
+        let query = PathsQuery { node: from.map(Node::id).unwrap_or_default().to_owned() };
+        self.0.get("/swarm/paths").params(&query).json().await
     }
 
     /// Asks a node about its certificate.
@@ -90,6 +110,8 @@ pub trait NodeExt {
     fn reachability(&self) -> Option<Reachability>;
     /// `host:port` of a manager. `None` for a worker.
     fn manager_address(&self) -> Option<&str>;
+    /// `host:port` at which new nodes can join. `None` for a worker, and for a manager behind NAT.
+    fn join_address(&self) -> Option<&str>;
 }
 
 impl NodeExt for Node {
@@ -145,5 +167,10 @@ impl NodeExt for Node {
 
     fn manager_address(&self) -> Option<&str> {
         self.manager_status.as_ref()?.addr.as_deref().filter(|address| !address.is_empty())
+    }
+
+    fn join_address(&self) -> Option<&str> {
+        let is_in_tunnel = |address: &str| address.parse::<SocketAddr>().is_ok_and(|at| is_tunnel_address(at.ip()));
+        self.manager_address().filter(|address| !is_in_tunnel(address))
     }
 }

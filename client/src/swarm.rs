@@ -6,7 +6,8 @@ use skep_model::import::{ImportRequest, Imported};
 use skep_model::recovery::{SwarmBackupSettings, SwarmBackupStatus, SwarmRestoreRequest};
 use skep_model::swarm::{InitRequest, JoinRequest, RestoreQuery, Restored, StateSignal, SwarmSettings, UnlockKey};
 
-use crate::{Client, Messages, Request, Response, Result};
+use crate::nodes::NodeExt;
+use crate::{Client, Filters, Messages, Request, Response, Result};
 
 /// The calls for the swarm.
 #[derive(Debug, Clone, Copy)]
@@ -37,6 +38,15 @@ impl<'a> Swarm<'a> {
             swarm: SwarmInfo,
         }
         Ok(self.0.get("/info").json::<Info>().await?.swarm)
+    }
+
+    /// The addresses at which new nodes can join: that of this node first, then those of reachable managers.
+    pub async fn join_addresses(self) -> Result<Vec<String>> {
+        let own = self.membership().await?;
+        let mut nodes = self.0.nodes().list(&Filters::default()).await?;
+        let is_reachable = |node: &docker::Node| node.reachability() == Some(docker::Reachability::REACHABLE);
+        nodes.sort_by_key(|node| (Some(node.id()) != own.node_id(), !is_reachable(node)));
+        Ok(nodes.iter().filter_map(NodeExt::join_address).map(str::to_owned).collect())
     }
 
     /// What is wrong in the swarm. A manager answers also without a quorum.

@@ -4,9 +4,11 @@ use std::net::SocketAddr;
 
 use skep_doctor::{Finding, NeededPort, Protocol, Settings, Severity};
 use skep_net_plan::Ipv4Net;
+use skep_proto::v1::DataPath;
 
 use crate::config::{self, Config, Options};
-use crate::{addresses, new_cluster, node_ports};
+use crate::node_ports::{self, DataPorts};
+use crate::{addresses, new_cluster};
 
 /// The MTU of bridge networks without another one in the settings.
 const BRIDGE_MTU: u32 = 1500;
@@ -29,15 +31,19 @@ pub(crate) fn log(config: &Config) {
 
 fn settings(config: &Config) -> Settings {
     let listen = config.swarm.listen.parse::<SocketAddr>().map_or(addresses::PORT, |address| address.port());
-    let data_path = match config.swarm.data_path_port {
-        0 => addresses::VXLAN_PORT,
-        port => port,
-    };
+    let assignments = skep_worker::stored_assignments(&config.run_dir);
+    let configured = DataPorts::new(config.swarm.data_path_port, config.swarm.data_path_mode == DataPath::Encrypted);
+    let data = assignments.node().map_or(configured, DataPorts::assigned);
+    let mut inbound = node_ports::of(listen, data, None);
+    if assignments.node().is_some_and(node_ports::is_behind_nat) {
+        inbound.ports.clear();
+    }
+    // Both UDP ports must be free, because the swarm can change its data path.
     let mut ports = vec![
         NeededPort { port: listen, protocol: Protocol::Tcp, purpose: "for managers" },
         NeededPort { port: skep_worker::images::PORT, protocol: Protocol::Tcp, purpose: "for other nodes" },
-        NeededPort { port: data_path, protocol: Protocol::Udp, purpose: "for overlay networks" },
-        NeededPort { port: data_path.saturating_add(1), protocol: Protocol::Udp, purpose: "for encrypted networks" },
+        NeededPort { port: data.vxlan, protocol: Protocol::Udp, purpose: "for plain overlay networks" },
+        NeededPort { port: data.tunnel(), protocol: Protocol::Udp, purpose: "for encrypted overlay networks" },
     ];
     ports.extend(config.api.tcp.iter().map(|address| NeededPort {
         port: address.port(),
@@ -50,7 +56,7 @@ fn settings(config: &Config) -> Settings {
     Settings {
         data_dir: config.data_dir.clone(),
         ports,
-        node_ports: node_ports::of(listen, data_path, None),
+        node_ports: inbound,
         manage_firewall: config.manage_firewall,
         subnets: gateway.into_iter().chain(default).collect(),
         overlay_pool: new_cluster::DEFAULT_POOL.parse().unwrap_or_default(),

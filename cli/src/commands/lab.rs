@@ -27,7 +27,7 @@ pub(crate) enum Args {
         /// Number of nodes [default: 3, or what the lab has]
         #[arg(long)]
         nodes: Option<usize>,
-        /// How many of them are managers [default: up to 3; 1 with --vm or --topology sites; or what the lab has]
+        /// How many of them are managers [default: up to 3; 1 with --vm; or what the lab has]
         #[arg(long)]
         managers: Option<usize>,
         /// Start the daemons only; make no swarm
@@ -210,10 +210,8 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
             let there = existing.as_ref().map(Lab::size);
             let nodes = nodes.or(there.map(|(nodes, _)| nodes)).unwrap_or(3);
             let of_there = there.filter(|(there, _)| *there == nodes).map(|(_, managers)| managers);
-            // Emulated virtual machines are too slow for the short timeouts between managers, and managers can't reach
-            // a node in a home.
-            let has_one_manager = vm || topology == Topology::Sites;
-            let managers = managers.or(of_there).unwrap_or(if has_one_manager { 1 } else { nodes.min(3) });
+            // Emulated virtual machines are too slow for the short timeouts between managers.
+            let managers = managers.or(of_there).unwrap_or(if vm { 1 } else { nodes.min(3) });
             let stage = if no_swarm { Stage::Daemons } else { Stage::Swarm };
             let disk = disk.map(|size| parse::bytes(&size)).transpose()?.map(i64::cast_unsigned);
             let behind_nat = if nat == ["all"] { layout::nodes(nodes).collect() } else { nat.into_iter().collect() };

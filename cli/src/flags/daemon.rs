@@ -37,7 +37,7 @@ pub struct DaemonFlags {
     /// Address or interface for VXLAN traffic
     #[arg(long, value_name = "ADDRESS")]
     pub data_path_addr: Option<String>,
-    /// VXLAN port of a swarm that this node creates [default: 4789]
+    /// VXLAN port of a swarm that this node creates; encrypted traffic uses the next one [default: 4789]
     #[arg(long, value_name = "PORT")]
     pub data_path_port: Option<u16>,
     /// Parent cgroup of containers [default: skep]

@@ -36,6 +36,11 @@ pub(crate) struct BinaryFlags {
     release: Option<String>,
 }
 
+/// The error for a swarm that no new node can join.
+pub(crate) fn no_join_address() -> Hinted {
+    Hinted::new("new nodes can't join: all managers are behind NAT", "promote a node that other machines can reach")
+}
+
 /// Where a machine gets its binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum BinarySource {

@@ -17,6 +17,7 @@ use skep_admission::untrusted::PortFacts;
 use skep_common::token::TokenText;
 use skep_image::{Digest, ImageConfig};
 pub use skep_model::import::{ObjectKind, Refused};
+use skep_model::paths::MeasuredPath;
 use skep_model::recovery::{
     RecoveryPlan, RecoveryRequest, SwarmBackupSettings, SwarmBackupStatus, SwarmRestoreRequest,
 };
@@ -62,8 +63,12 @@ pub trait NodeInfo: Send + Sync + 'static {
     /// A warning that the advertised address must be forwarded to this node; `None` if the machine has that address.
     fn address_warning(&self) -> Option<String>;
 
-    /// Warnings about ports between nodes that a firewall closes. `remote`: the manager at which this node has joined.
+    /// Warnings about ports between nodes that a firewall closes, and about nodes that a new one does not reach.
+    /// `remote`: the manager at which this node has joined.
     fn port_warnings(&self, remote: Option<String>) -> BoxFuture<'_, Vec<String>>;
+
+    /// Measures the paths to the nodes that share an overlay network with this one. Takes seconds if one is broken.
+    fn measure_paths(&self) -> BoxFuture<'_, Result<Vec<MeasuredPath>, ApiError>>;
 }
 
 /// Properties of the node at one moment.
@@ -296,6 +301,9 @@ pub trait OtherNodes: Send + Sync + 'static {
     /// The nodes of the swarm; empty on workers.
     fn nodes(&self) -> Vec<EngineNode>;
 
+    /// What the managers know about the paths between nodes. `None` on workers.
+    fn topology(&self) -> Option<Topology>;
+
     /// The node with this id or host name.
     ///
     /// # Errors
@@ -366,6 +374,15 @@ pub struct EngineNode {
     pub is_down: bool,
 }
 
+/// The nodes of a swarm with their addresses and relays, and the port between them.
+#[derive(Clone, Debug)]
+pub struct Topology {
+    /// The nodes that have joined.
+    pub nodes: Vec<Arc<v1::Node>>,
+    /// The UDP port of the swarm's data path.
+    pub port: u32,
+}
+
 /// A connection to the Engine API of another node. Dropping it ends the call that carries it, whatever that node does.
 pub type NodeConnection = tokio::io::Join<Pin<Box<dyn AsyncRead + Send>>, DuplexStream>;
 
@@ -394,6 +411,8 @@ pub struct Addresses {
 pub struct Init {
     /// Addresses of the first manager.
     pub addresses: Addresses,
+    /// Replaces the value in `spec`; `None`: the daemon's setting.
+    pub data_path: Option<v1::DataPath>,
     /// UDP port for VXLAN; 0: the default.
     pub data_path_port: u32,
     /// Address pools for networks, CIDR; empty: the default.

@@ -135,14 +135,15 @@ pub(crate) fn reported() -> Vec<String> {
 }
 
 /// The warning for an advertised address that this machine does not have, as behind NAT. `None`: it has the address.
-pub(crate) fn foreign(addresses: &Addresses, interfaces: &[Interface]) -> Option<String> {
+/// `udp_port`: the port of overlay networks.
+pub(crate) fn foreign(addresses: &Addresses, udp_port: u16, interfaces: &[Interface]) -> Option<String> {
     let Addresses { advertise, data_path, .. } = addresses;
     let is_here = |ip: IpAddr| interfaces.iter().any(|interface| interface.address == ip);
     let ports = match (is_here(advertise.ip()), is_here(*data_path)) {
         (true, true) => return None,
         (false, true) => format!("TCP port {}", advertise.port()),
-        (true, false) => "TCP port 7946 and the UDP port for data (4789)".to_owned(),
-        (false, false) => format!("TCP ports {} and 7946 and the UDP port for data (4789)", advertise.port()),
+        (true, false) => format!("TCP port 7946 and UDP port {udp_port}"),
+        (false, false) => format!("TCP ports {} and 7946 and UDP port {udp_port}", advertise.port()),
     };
     let address = if is_here(advertise.ip()) { *data_path } else { advertise.ip() };
     Some(format!(
@@ -375,11 +376,11 @@ mod tests {
         for (advertise, data_path, expected) in [
             ("10.1.1.1", "", None),
             ("10.1.1.1", "::ffff:10.1.1.1", None),
-            ("203.0.113.5", "", Some(("203.0.113.5", "TCP ports 2377 and 7946 and the UDP port"))),
+            ("203.0.113.5", "", Some(("203.0.113.5", "TCP ports 2377 and 7946 and UDP port 4790"))),
             ("203.0.113.5:99", "eth0", Some(("203.0.113.5", "TCP port 99 of"))),
-            ("eth0", "203.0.113.6", Some(("203.0.113.6", "TCP port 7946 and the UDP port"))),
+            ("eth0", "203.0.113.6", Some(("203.0.113.6", "TCP port 7946 and UDP port 4790"))),
         ] {
-            let warning = foreign(&choose("0.0.0.0:2377", advertise, data_path, None, &own)?, &own);
+            let warning = foreign(&choose("0.0.0.0:2377", advertise, data_path, None, &own)?, 4790, &own);
             assert_eq!(warning.is_some(), expected.is_some(), "{advertise}");
             let (text, (address, ports)) = (warning.unwrap_or_default(), expected.unwrap_or_default());
             assert!(text.contains(address) && text.contains(ports), "{text}");

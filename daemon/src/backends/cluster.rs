@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use skep_domain::defaults;
 use skep_image::Digest;
 use skep_model::volume::{BackupRequest, BackupRun};
 use skep_proto::id::{NetworkId, OwnedNodeId};
@@ -17,7 +18,7 @@ use crate::node::Node;
 use skep_api::ApiError;
 use skep_api::backends::{
     BoxStream, Cluster, Control, EngineNode, Import, Init, Join, NodeConnection, OtherNodes, Refused, RepositoryUse,
-    Restore, Restored, TaskContainer,
+    Restore, Restored, TaskContainer, Topology,
 };
 
 /// Provides the swarm membership to the API.
@@ -93,6 +94,13 @@ impl OtherNodes for ClusterBackend {
 
     fn nodes(&self) -> Vec<EngineNode> {
         super::engines::nodes(&self.0)
+    }
+
+    fn topology(&self) -> Option<Topology> {
+        let state = self.0.manager()?.store().view().state;
+        // The tunnel has the port after that of VXLAN.
+        let port = defaults::data_path_port(&state) + u32::from(defaults::is_encrypted(&state));
+        Some(Topology { nodes: state.nodes().filter(|node| !node.expected).cloned().collect(), port })
     }
 
     fn node(&self, name: &str) -> Result<EngineNode, ApiError> {

@@ -8,8 +8,11 @@ use futures::future::BoxFuture;
 use crate::addresses;
 use crate::host::docker_paths;
 use crate::node::Node;
+use crate::node_ports::{self, DataPorts};
 use skep_api::ApiError;
 use skep_api::backends::{Counts, NodeFacts, NodeInfo, Software};
+use skep_model::paths::MeasuredPath;
+use skep_worker::netdrv::PathMetrics;
 
 /// Provides the node's information in the API's form.
 pub(crate) struct InfoBackend(pub(crate) Arc<Node>);
@@ -80,15 +83,37 @@ impl NodeInfo for InfoBackend {
     fn port_warnings(&self, remote: Option<String>) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
             match self.0.member() {
-                Some(member) => crate::member::port_warnings::warnings(&member, remote).await,
+                Some(member) => {
+                    crate::member::port_warnings::warnings(&member, self.0.engine().network().driver(), remote).await
+                }
                 None => Vec::new(),
             }
         })
     }
 
+    fn measure_paths(&self) -> BoxFuture<'_, Result<Vec<MeasuredPath>, ApiError>> {
+        Box::pin(async move {
+            let measured = self.0.engine().network().driver().path_test().measure().await;
+            let measured = measured.map_err(|error| {
+                ApiError::unavailable(format!("the overlay networks of this node are not ready: {error}"))
+            })?;
+            let path = |(node_id, PathMetrics { round_trip, mtu })| MeasuredPath {
+                node_id,
+                round_trip_ns: round_trip.map(|time| skep_proto::time::duration_ns(time).cast_unsigned()),
+                mtu: mtu.unwrap_or_default().into(),
+            };
+            Ok(measured.into_iter().map(path).collect())
+        })
+    }
+
     fn address_warning(&self) -> Option<String> {
-        let (record, interfaces) = (self.0.member()?.membership(), addresses::interfaces().ok()?);
+        let (member, interfaces) = (self.0.member()?, addresses::interfaces().ok()?);
+        let (record, assignments) = (member.membership(), member.worker().assignments());
         let lost = record.origins.warning(&record.addresses, &interfaces);
-        lost.or_else(|| addresses::foreign(&record.addresses, &interfaces))
+        if assignments.node().is_some_and(node_ports::is_behind_nat) {
+            return lost;
+        }
+        let udp_port = assignments.node().map(DataPorts::assigned).unwrap_or_default().main();
+        lost.or_else(|| addresses::foreign(&record.addresses, udp_port, &interfaces))
     }
 }

@@ -9,6 +9,7 @@ use serde::Deserialize;
 use skep_common::labels::Permission;
 use skep_engine::{NetworkSettings, Pool};
 use skep_net_plan::Ipv4Net;
+use skep_proto::v1::DataPath;
 use skep_runtime::LogRetention;
 use skep_worker::netdrv::Balancing;
 
@@ -29,6 +30,7 @@ pub(super) struct File {
     hosts: Option<Vec<String>>,
     listen_addr: Option<String>,
     advertise_addr: Option<String>,
+    data_path: Option<String>,
     data_path_addr: Option<String>,
     data_path_port: Option<u16>,
     cgroup_parent: Option<String>,
@@ -96,6 +98,14 @@ fn labels<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Ve
     value.try_into().map(Some).map_err(|_| serde::de::Error::custom(LABELS_SYNTAX))
 }
 
+fn data_path(value: Option<&str>) -> Result<DataPath, Error> {
+    match value {
+        None | Some("encrypted") => Ok(DataPath::Encrypted),
+        Some("plain") => Ok(DataPath::Plain),
+        Some(other) => Err(Error::Value { name: "data-path", value: other.into(), advice: "give encrypted or plain" }),
+    }
+}
+
 fn metrics_address(value: String) -> Result<SocketAddr, Error> {
     let advice = "give an IP address and a port, such as 127.0.0.1:9323 or 0.0.0.0:9323";
     value.parse().map_err(|_| Error::Value { name: "metrics-addr", value, advice })
@@ -137,6 +147,7 @@ pub(super) fn merge(options: &Options, file: File) -> Result<Config, Error> {
             advertise: options.advertise_addr.clone().or(file.advertise_addr).unwrap_or_default(),
             data_path: options.data_path_addr.clone().or(file.data_path_addr).unwrap_or_default(),
             data_path_port: options.data_path_port.or(file.data_path_port).unwrap_or_default(),
+            data_path_mode: data_path(file.data_path.as_deref())?,
         },
         containers: ContainerSettings {
             cgroup_parent: options.cgroup_parent.clone().or(file.cgroup_parent).unwrap_or_else(|| "skep".into()),

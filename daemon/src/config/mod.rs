@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use skep_common::labels::Permission;
 use skep_engine::NetworkSettings;
+use skep_proto::v1::DataPath;
 use skep_runtime::LogRetention;
 use skep_worker::netdrv::Balancing;
 
@@ -155,6 +156,8 @@ pub struct SwarmAddresses {
     pub data_path: String,
     /// The VXLAN port for `swarm init`. 0 means 4789.
     pub data_path_port: u16,
+    /// The data path for `swarm init`.
+    pub data_path_mode: DataPath,
 }
 
 /// Log settings.
@@ -203,6 +206,7 @@ impl Config {
             ("listen-addr", self.swarm.listen != other.swarm.listen),
             ("advertise-addr", self.swarm.advertise != other.swarm.advertise),
             ("data-path-addr", self.swarm.data_path != other.swarm.data_path),
+            ("data-path", self.swarm.data_path_mode != other.swarm.data_path_mode),
             ("data-path-port", self.swarm.data_path_port != other.swarm.data_path_port),
             ("cgroup-parent", self.containers.cgroup_parent != other.containers.cgroup_parent),
             ("reserved-memory", self.containers.reserve.memory_bytes != other.containers.reserve.memory_bytes),

@@ -79,6 +79,7 @@ fn settings_that_need_a_restart_are_listed() -> Result<(), Box<dyn std::error::E
             "reserved-memory" => "'1g'",
             "remove-images-above" | "keep-logs-percent" => "50",
             "selinux" | "list-all-containers" => "true",
+            "data-path" => "'plain'",
             "balancer" => "'ipvs'",
             "remove-images-unused-for" | "keep-logs-for" => "'1h'",
             "remove-leftover-images-after" => "'never'",

@@ -1,12 +1,13 @@
 //! `swarm.json`: the node's addresses, Raft ids and known managers, for the next start of the daemon.
 
 use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use skep_common::record;
 
-use crate::addresses::{Addresses, Origins};
+use crate::addresses::{self, Addresses, Origins};
 use crate::data_dir::seal::{self, Seal};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +29,9 @@ pub(crate) struct SwarmRecord {
     pub(crate) forcing: bool,
     /// The last known managers, `host:port`.
     pub(crate) managers: Vec<String>,
+    /// Where the other managers call this one, if it is behind NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) tunnel_address: Option<Ipv4Addr>,
 }
 
 /// The file with the key that encrypts the Raft log.
@@ -56,7 +60,19 @@ impl SwarmRecord {
             founding: false,
             forcing: true,
             managers: Vec::new(),
+            tunnel_address: None,
         }
+    }
+
+    /// The address of this node in the Raft group.
+    pub(crate) fn manager_address(&self) -> SocketAddr {
+        let in_tunnel = |address| SocketAddr::from((address, self.addresses.listen.port()));
+        self.tunnel_address.map_or(self.addresses.advertise, in_tunnel)
+    }
+
+    /// See [`addresses::detour`].
+    pub(crate) fn detour(&self) -> Option<(String, String)> {
+        addresses::detour(&Addresses { advertise: self.manager_address(), ..self.addresses.clone() })
     }
 }
 
@@ -134,6 +150,7 @@ mod tests {
             former_raft_ids: Vec::new(),
             founding: false,
             forcing: false,
+            tunnel_address: None,
             managers: vec!["10.0.0.2:2377".into()],
         };
         for id in 0..100 {
@@ -159,6 +176,7 @@ mod tests {
             former_raft_ids: Vec::new(),
             founding: false,
             forcing: false,
+            tunnel_address: None,
             managers: vec!["10.0.0.2:2377".into()],
         };
         save(dir.path(), &membership)?;

@@ -18,8 +18,8 @@ pub(crate) struct HostInfo {
     allocatable_memory: u64,
     /// 1 or 2.
     pub(crate) cgroup_version: u8,
-    /// The public key for encrypted networks. Empty if this machine does not support them.
-    pub(crate) tunnel_key: Vec<u8>,
+    /// The secret from which each node of this machine gets its tunnel key. `None`: the machine can't encrypt.
+    pub(crate) tunnel_key: Option<skep_worker::netdrv::Key>,
 }
 
 pub(crate) fn read(allocatable_memory: u64) -> HostInfo {
@@ -37,7 +37,7 @@ pub(crate) fn read(allocatable_memory: u64) -> HostInfo {
         },
         allocatable_memory,
         cgroup_version: if std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { 2 } else { 1 },
-        tunnel_key: Vec::new(),
+        tunnel_key: None,
     }
 }
 
@@ -53,7 +53,6 @@ impl HostInfo {
             engine_labels: config.labels.iter().filter_map(label).collect(),
             data_path_address: data_path.to_string(),
             gateway_subnet: network_address(&config.gateway_subnet),
-            tunnel_key: self.tunnel_key.clone().into(),
             networks: crate::addresses::subnets(),
             allowed: Some(ServicePermissions {
                 names: config.allow_services.iter().map(|permission| permission.name().to_owned()).collect(),

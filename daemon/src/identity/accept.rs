@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::task::coop::unconstrained;
 use tokio::task::{JoinSet, yield_now};
@@ -23,6 +23,7 @@ use tokio_rustls::rustls::server::Acceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::connection_slots::{ConnectionLimits, ConnectionSlot, ConnectionSlots};
+use super::listener::Listener;
 use super::second_runtime;
 
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
@@ -77,14 +78,14 @@ impl ManagerAddresses {
 /// Accepts connections until the future is dropped, which also closes unfinished handshakes. Calls `config` for each
 /// handshake, so that a renewed certificate is used.
 pub(crate) async fn accept(
-    listener: TcpListener,
+    listener: impl Into<Listener>,
     config: impl Fn() -> Arc<ServerConfig> + Clone + Send + Sync + 'static,
     managers: ManagerAddresses,
     accepted: mpsc::Sender<Accepted>,
 ) {
     let queue = || (ConnectionSlots::new(WAITING), Arc::new(Semaphore::new(TURNS)));
     let (of_managers, of_others, handshakes) = (queue(), queue(), ConnectionSlots::new(HANDSHAKES));
-    let mut tasks = JoinSet::new();
+    let (mut listener, mut tasks) = (listener.into(), JoinSet::new());
     for count in (1..=ACCEPT_BATCH).cycle() {
         if count == ACCEPT_BATCH {
             yield_now().await;
@@ -207,6 +208,8 @@ async fn close_politely(mut tcp: TcpStream) {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use tokio::net::TcpListener;
+
     use super::*;
 
     #[tokio::test]

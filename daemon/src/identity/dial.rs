@@ -1,19 +1,23 @@
 //! Connects to other nodes of the cluster with TCP and TLS, and verifies their certificates. Each step has a deadline.
+//!
+//! Connections are direct wherever that works, so that a restart of the tunnel causes no election and costs no lease.
+//! Those to a node behind NAT go through the tunnel.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use skep_common::{Hinted, error_chain};
+use skep_common::{Hinted, error_chain, tunnel};
 use skep_manager::ca::certificate::{self, MANAGER};
 use skep_manager::dialer::NodeClock;
 use skep_proto::id::NodeId;
 use skep_proto::v1::GetRootCaRequest;
 use skep_proto::v1::certificate_authority_client::CertificateAuthorityClient;
+use skep_worker::netdrv::TunnelSockets;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -106,6 +110,10 @@ impl Dialer {
         &self.holder
     }
 
+    fn origin(&self) -> Origin {
+        Origin { source: self.source, tunnel: self.holder.tunnel() }
+    }
+
     /// A channel to the manager at `address` (`host` or `host:port`). It connects at the first call, and reconnects
     /// with the certificate that is current then. `deadline` applies to the TCP connection. Without a connection, calls
     /// fail with `UNAVAILABLE`; `explain` returns the cause.
@@ -115,10 +123,10 @@ impl Dialer {
     pub fn channel(&self, address: &str, deadline: Duration) -> io::Result<Channel> {
         let address = with_port(address);
         let endpoint = endpoint(&address)?;
-        let (holder, source) = (self.holder.clone(), self.source);
+        let dialer = self.clone();
         Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-            let (holder, address) = (holder.clone(), address.clone());
-            async move { connect_as_node(&holder, source, &address, deadline).await.map(TokioIo::new) }
+            let (dialer, address) = (dialer.clone(), address.clone());
+            async move { connect_as_node(&dialer, &address, deadline).await.map(TokioIo::new) }
         })))
     }
 
@@ -136,7 +144,7 @@ impl Dialer {
                 let identity = holder.current();
                 identity.check_expiry(holder.clock().now())?;
                 let config = super::tls::for_node(&identity, &node_id, holder.clock())?;
-                let stream = connect(&address, config, deadline).await?;
+                let stream = connect_to_node(holder.tunnel(), &address, &node_id, config, deadline).await?;
                 let stream = of_this_cluster(&holder, &address, stream)?;
                 stream.revoke_on(Box::pin(async move {
                     abandoned.cancelled().await;
@@ -152,7 +160,7 @@ impl Dialer {
     /// any node of the cluster. Returns `None` if the node does not answer. The caller sets the deadline.
     pub(crate) async fn read_clock(&self, address: &str, node_id: Option<&NodeId>) -> Option<NodeClock> {
         let config = super::tls::for_clock(&self.holder.current(), node_id).ok()?;
-        let stream = connect(address, config, Duration::from_secs(1)).await.ok()?;
+        let stream = connect_from(&self.origin(), address, config, Duration::from_secs(1)).await.ok()?;
         let certificate_expiry = certificate::read(stream.get_ref().1.peer_certificates()?.first()?).ok()?.not_after;
         let client = CertificateAuthorityClient::new(channel_over(stream, address).await.ok()?);
         let answer = client.max_decoding_message_size(MAX_ANSWER).get_root_ca(GetRootCaRequest {}).await.ok();
@@ -164,6 +172,11 @@ impl Dialer {
 impl skep_manager::raft::Dialer for Dialer {
     fn channel(&self, address: &str) -> io::Result<Channel> {
         Dialer::channel(self, address, Duration::from_secs(1))
+    }
+
+    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<TcpStream>> {
+        let (origin, address) = (self.origin(), address.to_owned());
+        Box::pin(async move { origin.open_tcp(&address).await })
     }
 }
 
@@ -182,16 +195,35 @@ impl skep_manager::dialer::Dialer for Dialer {
     }
 }
 
-async fn connect_as_node(
-    holder: &Holder,
-    source: Option<IpAddr>,
-    address: &str,
-    deadline: Duration,
-) -> Result<Revocable<()>, ConnectError> {
-    let identity = holder.current();
+async fn connect_as_node(dialer: &Dialer, address: &str, deadline: Duration) -> Result<Revocable<()>, ConnectError> {
+    let (holder, identity) = (&dialer.holder, dialer.holder.current());
     identity.check_expiry(holder.clock().now())?;
-    let stream = connect_from(source, &holder.detour(address), Arc::clone(&identity.client), deadline).await?;
+    let stream =
+        connect_from(&dialer.origin(), &holder.detour(address), Arc::clone(&identity.client), deadline).await?;
     of_this_cluster(holder, address, stream)
+}
+
+/// Connects to a node at `address`, or through the tunnel if it is behind NAT. The tunnel is also the second choice: the
+/// leader may share a private network with a node that this one can't reach there.
+async fn connect_to_node(
+    tunnel: TunnelSockets,
+    address: &str,
+    node_id: &NodeId,
+    config: Arc<ClientConfig>,
+    deadline: Duration,
+) -> Result<TlsStream<TcpStream>, ConnectError> {
+    let peer = tunnel.peer(node_id.as_str()).zip(address.parse::<SocketAddr>().ok());
+    let origin = Origin { source: None, tunnel };
+    let connect = async |address: &str| connect_from(&origin, address, Arc::clone(&config), deadline).await;
+    let Some((peer, direct)) = peer else { return connect(address).await };
+    let in_tunnel = SocketAddr::from((peer.address, direct.port())).to_string();
+    if peer.behind_nat {
+        return connect(&in_tunnel).await;
+    }
+    match connect(address).await {
+        Err(error) if !peer.lost && address != in_tunnel => connect(&in_tunnel).await.map_err(|_| error),
+        result => result,
+    }
 }
 
 /// Checks that the server is a node of this cluster. The connection is closed when that node loses its rights.
@@ -235,24 +267,37 @@ pub(super) async fn connect(
     config: Arc<ClientConfig>,
     deadline: Duration,
 ) -> Result<TlsStream<TcpStream>, ConnectError> {
-    connect_from(None, address, config, deadline).await
+    connect_from(&Origin::default(), address, config, deadline).await
 }
 
-async fn open_tcp(source: Option<IpAddr>, address: &str) -> io::Result<TcpStream> {
-    let Some(source) = source else { return TcpStream::connect(address).await };
-    let socket = if source.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    socket.bind((source, 0).into())?;
-    socket.connect(address.parse().map_err(io::Error::other)?).await
+/// Where a node's connections start.
+#[derive(Debug, Default)]
+struct Origin {
+    /// The local address. `None`: the kernel chooses it.
+    source: Option<IpAddr>,
+    tunnel: TunnelSockets,
+}
+
+impl Origin {
+    async fn open_tcp(&self, address: &str) -> io::Result<TcpStream> {
+        if let Some(address) = tunnel::socket_address(address) {
+            return self.tunnel.connect(address).await;
+        }
+        let Some(source) = self.source else { return TcpStream::connect(address).await };
+        let socket = if source.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.bind((source, 0).into())?;
+        socket.connect(address.parse().map_err(io::Error::other)?).await
+    }
 }
 
 async fn connect_from(
-    source: Option<IpAddr>,
+    origin: &Origin,
     address: &str,
     config: Arc<ClientConfig>,
     deadline: Duration,
 ) -> Result<TlsStream<TcpStream>, ConnectError> {
     let not_a_manager = |reason: String| ConnectError::NotAManager { address: address.to_owned(), reason };
-    let tcp = timeout(deadline, first_answer(|| open_tcp(source, address)))
+    let tcp = timeout(deadline, first_answer(|| origin.open_tcp(address)))
         .await
         .unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {deadline:?}"))));
     let tcp = tcp.map_err(|source| ConnectError::Unreachable { address: address.to_owned(), source })?;

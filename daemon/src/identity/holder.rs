@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use skep_proto::id::OwnedNodeId;
+use skep_worker::netdrv::TunnelSockets;
 use tokio::sync::{Notify, watch};
 
 use super::{Clock, Error, Identity};
@@ -29,6 +30,7 @@ struct Inner {
     writing: Mutex<()>,
     /// See [`Holder::set_detour`].
     detour: Mutex<Option<(String, String)>>,
+    tunnel: Mutex<TunnelSockets>,
 }
 
 impl Holder {
@@ -45,6 +47,7 @@ impl Holder {
             seal,
             writing,
             detour,
+            tunnel: Mutex::default(),
         }))
     }
 
@@ -82,6 +85,15 @@ impl Holder {
         identity.save_sealed(&self.0.dir, &self.0.seal)?;
         self.0.current.send_replace(Arc::new(identity));
         Ok(())
+    }
+
+    /// Lets the servers and connections that start afterwards use the node's tunnel.
+    pub(crate) fn set_tunnel(&self, tunnel: TunnelSockets) {
+        *self.0.tunnel.lock() = tunnel;
+    }
+
+    pub(crate) fn tunnel(&self) -> TunnelSockets {
+        self.0.tunnel.lock().clone()
     }
 
     /// Sets the advertised address of this node's manager and the one to connect to instead, if the machine does not

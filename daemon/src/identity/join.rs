@@ -19,7 +19,6 @@ use tonic::{Code, Status};
 
 use super::dial::{ConnectError, MAX_ANSWER, channel_over, connect};
 use super::{Clock, Error, Identity, clock, dial, tls};
-use crate::addresses::VXLAN_PORT;
 use crate::node_ports;
 
 /// The deadline of the TCP connection.
@@ -99,7 +98,7 @@ pub async fn join(address: &str, join_token: &str, node: &JoiningNode, clock: &C
     let address = crate::addresses::with_port(address);
     let found = fetch_root(&address, clock).await.map_err(|error| match error {
         JoinError::Unreachable { address, source, .. } if node_ports::is_filtered(&source) => {
-            let advice = node_ports::advice_for_manager(&address, VXLAN_PORT, node.data_path);
+            let advice = node_ports::advice_for_manager(&address, node_ports::DataPorts::default(), node.data_path);
             JoinError::Unreachable { address, source, hint: format!("if a manager runs there, {advice}") }
         }
         other => other,

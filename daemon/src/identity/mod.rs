@@ -15,6 +15,7 @@ mod files;
 mod guard;
 mod holder;
 mod join;
+mod listener;
 mod renew;
 mod second_runtime;
 mod serve;

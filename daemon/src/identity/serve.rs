@@ -29,6 +29,7 @@ use super::accept::{ACCEPT_QUEUE, Accepted, ManagerAddresses, accept};
 use super::connection::{Revocable, rights_lost};
 use super::connection_slots::{ConnectionLimits, ConnectionSlots};
 use super::guard::{Caller, GuardLayer, PeerCheck};
+use super::listener::Listener;
 use super::{Error, Holder, second_runtime};
 
 /// The limits of connections without a certificate. This is also the number of nodes that can join at the same moment.
@@ -84,6 +85,7 @@ impl std::fmt::Debug for Serving {
 /// The server failed.
 pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Error> {
     let Serving { listener, routes, holder, peer_check } = serving;
+    let listener = Listener::new(listener, holder.tunnel()).await;
     let (connections, mut incoming) = mpsc::channel(ACCEPT_QUEUE);
     let close_all = CancellationToken::new();
     let _close_on_return = close_all.clone().drop_guard();
@@ -127,7 +129,7 @@ pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Erro
     });
     let server = server(for_main);
     let config = move || Arc::clone(&holder.current().server);
-    let accepting = stop.run_until_cancelled(accept(listener, config, managers.clone(), connections));
+    let accepting = stop.run_until_cancelled(Box::pin(accept(listener, config, managers.clone(), connections)));
     let forced = async {
         stop.cancelled().await;
         sleep(GRACE_PERIOD).await;

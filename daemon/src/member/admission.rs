@@ -12,7 +12,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::leave::{DAMAGED_LOG, remove_dir};
 use super::{ManagerStart, Member, RunningManager, start_manager};
-use crate::addresses;
 use crate::config::Config;
 use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::identity::Holder;
@@ -60,13 +59,13 @@ impl Member {
             }
             let Some(manager) = self.manager().filter(|manager| !manager.has_moved()) else { continue };
             let membership = self.membership();
-            let own = membership.addresses.advertise.to_string();
+            let own = membership.manager_address().to_string();
             let others: Vec<String> = membership.managers.iter().filter(|manager| **manager != own).cloned().collect();
             let has_leader = manager.raft().leadership().borrow().leader.is_some();
             if others.is_empty() || is_admitted(&manager.raft().members(), membership.raft_id, has_leader) {
                 self.set_group_error(|_| None);
                 // Set the detour only now: until the join is complete, the address may belong to another manager.
-                self.identity.set_detour(addresses::detour(&membership.addresses));
+                self.identity.set_detour(membership.detour());
                 continue;
             }
             match manager.join(&others).await {
@@ -82,7 +81,7 @@ impl Member {
     /// Tells the other managers if this one has another address than they know.
     async fn announce_address(&self) {
         let Some(manager) = self.manager().filter(|manager| manager.has_moved()) else { return };
-        let address = self.membership().addresses.advertise;
+        let address = self.membership().manager_address();
         let waiting = format!("this manager has the new address {address}; a quorum of the managers must accept it");
         self.set_group_error(|previous| previous.or_else(|| Some(waiting.clone())));
         match manager.announce_address().await {
@@ -180,7 +179,7 @@ fn is_admitted(members: &[raft::Member], raft_id: u64, has_leader: bool) -> bool
 }
 
 fn knows_other_managers(membership: &SwarmRecord) -> bool {
-    let own = membership.addresses.advertise.to_string();
+    let own = membership.manager_address().to_string();
     membership.managers.iter().any(|manager| *manager != own)
 }
 

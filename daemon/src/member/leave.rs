@@ -68,6 +68,13 @@ impl Member {
         self.stop_manager().await;
     }
 
+    /// Undoes the start of a member whose join has failed after its worker had started.
+    pub(super) async fn abandon(&self) {
+        self.dismiss_tasks().await;
+        self.worker.announce_leave(Duration::ZERO).await;
+        self.finish(&CancellationToken::new()).await;
+    }
+
     async fn dismiss_tasks(&self) {
         self.stop.cancel();
         self.worker.dismiss_tasks(LEAVE_TIMEOUT).await;

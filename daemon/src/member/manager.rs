@@ -14,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Request;
 
-use crate::addresses;
 use crate::config::Config;
 use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::identity::{self, Dialer, Holder, Serving};
@@ -97,7 +96,7 @@ pub(super) async fn start_manager(
         node_id: identity.current().subject.node_id.clone(),
         raft_id: membership.raft_id,
         has_log: matches!(manager_start, ManagerStart::Resume),
-        address: membership.addresses.advertise.to_string(),
+        address: membership.manager_address().to_string(),
         former_raft_ids: membership.former_raft_ids.clone(),
         key: swarm_record::data_key(&config.data_dir, identity.seal())?,
     };
@@ -134,7 +133,7 @@ pub(super) async fn start_manager(
         let _ = tokio::time::timeout(WITHDRAW_TIMEOUT, running.manager.leave(&membership.managers)).await;
     }
     let Err(mut error) = joined.context(STOPPED).flatten() else {
-        identity.set_detour(addresses::detour(&membership.addresses));
+        identity.set_detour(membership.detour());
         return Ok(running);
     };
     if (joins || is_promoted) && !stop.is_cancelled() && !running.manager.cancel_join() {

@@ -11,6 +11,7 @@ mod clock;
 mod connector;
 mod leave;
 mod manager;
+mod nat;
 pub(crate) mod port_warnings;
 mod role;
 
@@ -25,7 +26,7 @@ use skep_engine::Engine;
 use skep_manager::Manager;
 use skep_net_plan::Underlay;
 use skep_proto::id::OwnedNodeId;
-use skep_proto::v1::Role;
+use skep_proto::v1::{NodeDescription, Role};
 use skep_registry::Registries;
 use skep_worker::Worker;
 use tokio::net::TcpListener;
@@ -71,6 +72,8 @@ impl Dependencies {
         managers: Vec<String>,
     ) -> Result<skep_worker::Config> {
         let (config, address, identity) = (&self.config, membership.addresses.data_path, identity.current());
+        let tunnel_key = self.host_info.tunnel_key.map(|key| key.for_node(identity.subject.node_id.as_str()).public());
+        let tunnel_key = tunnel_key.map(Vec::from).unwrap_or_default().into();
         Ok(skep_worker::Config {
             node_id: identity.subject.node_id.clone(),
             run_dir: config.run_dir.clone(),
@@ -80,7 +83,7 @@ impl Dependencies {
             disk_probe: self.disk_probe.clone(),
             underlay: Underlay { address, port: VXLAN_PORT, mtu: 0 },
             gateway: config.gateway_subnet.parse().context("gateway-subnet")?,
-            description: self.host_info.description(config, address),
+            description: NodeDescription { tunnel_key, ..self.host_info.description(config, address) },
             managers,
             registries: Arc::clone(&self.registries),
             allowed: config.allow_services.clone(),
@@ -128,17 +131,24 @@ impl Member {
         dependencies: Dependencies,
         identity: Holder,
         mut membership: SwarmRecord,
-        listener: Option<TcpListener>,
+        mut listener: Option<TcpListener>,
         manager_start: ManagerStart,
     ) -> Result<Arc<Self>> {
         let subject = identity.current().subject.clone();
         let managers = known_managers(&membership, subject.role);
         let mut group_error = None;
         if subject.role == Role::Manager && !matches!(manager_start, ManagerStart::Join) {
-            identity.set_detour(addresses::detour(&membership.addresses));
+            identity.set_detour(membership.detour());
         }
         let stop = CancellationToken::new();
+        // The leader can call a manager behind NAT only through the tunnel, which the worker sets up.
+        let joins_later = subject.role == Role::Manager
+            && matches!(manager_start, ManagerStart::Join)
+            && nat::is_translated(&identity, &membership).await;
+        let managers = if joins_later { membership.managers.clone() } else { managers };
+        let later_listener = listener.take_if(|_| joins_later);
         let running = match subject.role {
+            Role::Manager if joins_later => None,
             Role::Manager if matches!(manager_start, ManagerStart::Resume) => {
                 let resumed = admission::resume(&dependencies.config, &identity, membership, listener, &stop).await?;
                 (membership, group_error) = (resumed.membership, resumed.group_error);
@@ -185,6 +195,9 @@ impl Member {
             abort,
             tasks,
         });
+        if joins_later {
+            Box::pin(member.join_as_manager(later_listener)).await?;
+        }
         member.spawn_loops();
         Ok(member)
     }
@@ -309,9 +322,11 @@ impl Member {
     }
 }
 
-/// The addresses at which the worker looks for a manager. On a manager, its own address comes first.
+/// The addresses at which the worker looks for a manager. On a manager, its own address comes first. One behind NAT is
+/// left out: it gets no state before the worker has set up the tunnel.
 fn known_managers(membership: &SwarmRecord, role: Role) -> Vec<String> {
-    let own = (role == Role::Manager).then(|| membership.addresses.advertise.to_string());
+    let is_reachable = role == Role::Manager && membership.tunnel_address.is_none();
+    let own = is_reachable.then(|| membership.manager_address().to_string());
     let mut seen = HashSet::new();
     own.into_iter().chain(membership.managers.iter().cloned()).filter(|manager| seen.insert(manager.clone())).collect()
 }

@@ -1,50 +1,115 @@
-//! Finds the ports between nodes that a firewall closes, for the answers of `swarm init` and `swarm join`.
+//! Finds what keeps a new member and the other nodes apart, for the answers of `swarm init` and `swarm join`.
 //!
-//! This node's rules are read. Those of the manager can't be, so its port for other nodes is tried.
+//! This node's firewall rules are read. Those of other nodes can't be, so the manager's port for other nodes and the
+//! paths of the ingress network are tried.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use skep_domain::text::names;
 use skep_net_plan::Family;
+use skep_proto::v1::Reachability;
+use skep_proto::v1::assignment::Kind;
+use skep_worker::Worker;
+use skep_worker::assignments::Assignments;
+use skep_worker::netdrv::Driver;
 use skep_worker::netdrv::firewall::{NodePorts, closed_ports};
 use tokio::net::{TcpStream, lookup_host};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use crate::addresses::{self, VXLAN_PORT};
+use crate::addresses;
 use crate::member::Member;
-use crate::node_ports::{self, advice_for_manager, is_filtered};
+use crate::node_ports::{self, DataPorts, advice_for_manager, is_filtered};
 
 /// The deadline of each step. The kernel sends a lost SYN again after one and after three seconds.
 const DEADLINE: Duration = Duration::from_secs(4);
+/// How long the other nodes may take to answer. The leader chooses a relay after about five seconds.
+const PATHS_DEADLINE: Duration = Duration::from_secs(10);
+/// A node gets its address on the ingress network when it is admitted, which may overlap with its first session. After
+/// this time, the swarm is taken to have no such network.
+const INGRESS_DEADLINE: Duration = Duration::from_millis(200);
 
 /// The warnings for a node that has just become a member. `remote`: the manager that it has asked first.
-pub(crate) async fn warnings(member: &Member, remote: Option<String>) -> Vec<String> {
+pub(crate) async fn warnings(member: &Member, driver: &Driver, remote: Option<String>) -> Vec<String> {
     let (addresses, worker) = (member.membership().addresses, member.worker());
-    // The first assignment has the swarm's data path port.
-    let mut assignments = worker.assignments_changed();
-    let _ = timeout(DEADLINE, assignments.wait_for(|assigned| assigned.node().is_some())).await.is_ok();
-    let port = worker.assignments().node().and_then(|node| u16::try_from(node.data_path_port).ok());
-    let data_path = port.filter(|port| *port != 0).unwrap_or(VXLAN_PORT);
+    // The first assignment has the swarm's data path.
+    wait_for(worker, DEADLINE, |assigned| assigned.node().is_some()).await;
+    let data = worker.assignments().node().map(DataPorts::assigned).unwrap_or_default();
 
     let (own, remote) = (addresses.data_path, remote.as_deref().map(addresses::with_port));
     let peer = match &remote {
         Some(remote) => resolve(remote, Family::of(own)).await,
         None => None,
     };
-    let wanted = NodePorts { family: Family::of(own), ..node_ports::of(addresses.listen.port(), data_path, peer) };
+    let wanted = NodePorts { family: Family::of(own), ..node_ports::of(addresses.listen.port(), data, peer) };
+    let mut warnings = closed_here(wanted).await;
+    let Some(remote) = remote else { return warnings };
+    if !warnings.is_empty() && is_behind_nat(worker).await {
+        warnings.clear();
+    }
+    let (of_manager, of_paths) =
+        tokio::join!(closed_at_manager(&remote, peer, data, own), broken_paths(worker, driver, data));
+    warnings.into_iter().chain(of_manager).chain(of_paths).collect()
+}
+
+/// Returns whether the assignments meet a condition in time.
+async fn wait_for(worker: &Worker, deadline: Duration, condition: fn(&Assignments) -> bool) -> bool {
+    let mut assignments = worker.assignments_changed();
+    timeout(deadline, assignments.wait_for(|assigned| condition(assigned))).await.is_ok_and(|found| found.is_ok())
+}
+
+/// Waits until the leader has tested whether it can connect to this node. It does that only in an encrypted swarm.
+async fn is_behind_nat(worker: &Worker) -> bool {
+    let is_tested = |assigned: &Assignments| {
+        let tunnel = assigned.node().and_then(|node| node.tunnel.as_ref());
+        tunnel.is_none_or(|tunnel| tunnel.reachability() != Reachability::Untested)
+    };
+    wait_for(worker, DEADLINE, is_tested).await;
+    worker.assignments().node().is_some_and(node_ports::is_behind_nat)
+}
+
+async fn closed_here(wanted: NodePorts) -> Vec<String> {
     let closed = tokio::task::spawn_blocking(move || closed_ports(&wanted)).await;
     let closed = closed.into_iter().flatten().flatten();
-    let mut warnings: Vec<String> =
-        closed.map(|obstacle| format!("on this node, {}. {}", obstacle.message, obstacle.advice)).collect();
-    // The last condition excludes a manager that is down: the node may have joined through another one.
-    if let Some((remote, peer)) = remote.zip(peer)
-        && is_closed(&SocketAddr::new(peer, skep_worker::images::PORT).to_string()).await
-        && !is_closed(&remote).await
-    {
-        let (port, advice) = (skep_worker::images::PORT, advice_for_manager(&remote, data_path, Some(own)));
-        warnings.push(format!("the manager at {peer} is unreachable on {port}/tcp: {advice}"));
+    closed.map(|obstacle| format!("on this node, {}. {}", obstacle.message, obstacle.advice)).collect()
+}
+
+/// `peer`: the address of the manager `remote`.
+async fn closed_at_manager(remote: &str, peer: Option<IpAddr>, data: DataPorts, own: IpAddr) -> Option<String> {
+    let (peer, port) = (peer?, skep_worker::images::PORT);
+    // The second condition excludes a manager that is down: the node may have joined through another one.
+    let is_filtered = is_closed(&SocketAddr::new(peer, port).to_string()).await && !is_closed(remote).await;
+    let advice = advice_for_manager(remote, data, Some(own));
+    is_filtered.then(|| format!("the manager at {peer} is unreachable on {port}/tcp: {advice}"))
+}
+
+/// Waits until the other nodes answer on the ingress network.
+async fn broken_paths(worker: &Worker, driver: &Driver, data: DataPorts) -> Option<String> {
+    let has_ingress =
+        |assigned: &Assignments| assigned.kinds().any(|kind| matches!(kind, Kind::Network(network) if network.ingress));
+    if !wait_for(worker, INGRESS_DEADLINE, has_ingress).await {
+        return None;
     }
-    warnings
+    let is_behind_nat = is_behind_nat(worker).await;
+    let silent = driver.path_test().wait_for_peers(Instant::now() + PATHS_DEADLINE).await;
+    let own_error = driver.status().borrow().last_error.clone();
+    (!silent.is_empty()).then(|| match own_error {
+        Some(error) => format!("containers of this node can't reach other nodes: its network setup failed: {error}"),
+        None => silent_peers_warning(&silent, data, is_behind_nat),
+    })
+}
+
+fn silent_peers_warning(silent: &[IpAddr], data: DataPorts, is_behind_nat: bool) -> String {
+    let advice = match (data.is_encrypted, is_behind_nat) {
+        (true, true) => "Open that port on the other side, and allow outgoing traffic to it here",
+        (true, false) => "Open that port in the firewalls of both sides",
+        (false, _) => {
+            "Open that port in the firewalls of both sides. If a node is behind NAT, run on a manager: \
+             skep swarm update --data-path encrypted"
+        }
+    };
+    let (addresses, port) = (names(silent.iter().map(IpAddr::to_string)), data.main());
+    format!("containers of this node can't reach all nodes: no answer from {addresses} on {port}/udp. {advice}")
 }
 
 async fn resolve(address: &str, family: Family) -> Option<IpAddr> {
@@ -56,5 +121,20 @@ async fn is_closed(address: &str) -> bool {
     match timeout(DEADLINE, TcpStream::connect(address)).await {
         Ok(connected) => connected.is_err_and(|error| is_filtered(&error)),
         Err(_) => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warning_names_the_addresses_and_the_port_of_the_swarm() {
+        let silent = [IpAddr::from([203, 0, 113, 5]), IpAddr::from([203, 0, 113, 6])];
+        for (is_encrypted, port) in [(true, 4790), (false, 4789)] {
+            let warning = silent_peers_warning(&silent, DataPorts::new(0, is_encrypted), false);
+            assert!(warning.contains(&format!("203.0.113.5, 203.0.113.6 on {port}/udp")), "{warning}");
+            assert_eq!(warning.contains("--data-path encrypted"), !is_encrypted, "{warning}");
+        }
     }
 }

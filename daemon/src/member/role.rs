@@ -84,6 +84,7 @@ impl Member {
         }
         match wanted {
             Role::Manager => {
+                self.record_manager_address().await?;
                 let membership = self.with_unused_raft_id()?;
                 let start =
                     start_manager(&self.config, &self.identity, &membership, None, ManagerStart::Promote, &self.stop);

@@ -35,6 +35,7 @@ impl Node {
         let addresses = self.addresses(&request.addresses, None)?;
         let listener = member::listen(addresses.listen).await.map_err(internal)?;
         let auto_lock = request.spec.auto_lock;
+        let data_path = request.data_path.unwrap_or(self.config.swarm.data_path_mode);
         let cluster = NewCluster {
             cluster_id: skep_proto::id::new(),
             node_id: skep_proto::id::new().into(),
@@ -48,7 +49,7 @@ impl Node {
             unlock_key: if auto_lock { rand::random::<seal::Key>().to_vec() } else { Vec::new() },
             tokens: None,
             node_annotations: Annotations::default(),
-            spec: request.spec,
+            spec: ClusterSpec { data_path: data_path.into(), ..request.spec },
         };
         let root = RootCa::create(SystemTime::now()).map_err(internal)?;
         for line in skep_admission::validate::cluster_warnings(

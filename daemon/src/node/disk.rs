@@ -74,6 +74,7 @@ mod tests {
             former_raft_ids: Vec::new(),
             founding: false,
             forcing: false,
+            tunnel_address: None,
             managers,
         };
         swarm_record::save(dir.path(), &membership)?;

@@ -119,7 +119,7 @@ impl Node {
         let engine_id = disk::engine_id(&config.data_dir)?;
         let (mut host_info, images) = (host_info::read(runtime.allocatable_memory()), Arc::new(images));
         let net = network_config(&config)?;
-        host_info.tunnel_key = net.encryption.as_ref().map(|own| own.key.public().to_vec()).unwrap_or_default();
+        host_info.tunnel_key = net.encryption.as_ref().map(|own| own.key);
         let registries = Arc::new(Registries::new(Arc::clone(&images), config.registries.clone()));
         let engine = skep_engine::Config {
             data_dir: config.data_dir.join("engine"),
@@ -233,7 +233,9 @@ impl Node {
 
     fn holder(&self, identity: Identity) -> Holder {
         let clock = identity.clock().clone();
-        Holder::new(self.identity_dir(), identity, clock)
+        let holder = Holder::new(self.identity_dir(), identity, clock);
+        holder.set_tunnel(self.engine.network().driver().tunnel_sockets());
+        holder
     }
 
     async fn start_member(
@@ -284,6 +286,7 @@ impl Node {
             founding: false,
             forcing: false,
             managers,
+            tunnel_address: None,
         }
     }
 

@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use skep_client::Client;
 use skep_client::nodes::NodeExt as _;
 use skep_client::swarm::{MembershipExt as _, SwarmExt as _};
-use skep_client::{Client, Filters};
 use skep_common::Hinted;
 use skep_model::docker::{Node, NodeSpecRoleEnum as Role, NodeState};
 use skep_model::swarm::JoinRequest;
@@ -47,7 +47,7 @@ impl Args {
 /// This node's swarm, as the new nodes need it.
 struct JoinDetails {
     token: String,
-    /// `host:port` of the managers, this node first.
+    /// `host:port` of the managers that are not behind NAT, this node first.
     managers: Vec<String>,
 }
 
@@ -72,15 +72,12 @@ async fn add_all(client: &Client, args: &Args) -> Result<()> {
 impl JoinDetails {
     async fn read(client: &Client, role: Role) -> Result<Self> {
         let token = client.swarm().get().await?.join_token(role).to_owned();
-        let own = client.swarm().membership().await?;
-        let mut nodes = client.nodes().list(&Filters::default()).await?;
-        nodes.sort_by_key(|node| Some(node.id()) != own.node_id());
-        Ok(Self { token, managers: nodes.iter().filter_map(Node::manager_address).map(str::to_owned).collect() })
+        Ok(Self { token, managers: client.swarm().join_addresses().await? })
     }
 }
 
 async fn add(client: &Client, swarm: &JoinDetails, args: &Args, machine: &str) -> Result<()> {
-    let manager = swarm.managers.first().context("this node has no address for other nodes")?;
+    let manager = swarm.managers.first().ok_or_else(installer::no_join_address)?;
     let host = manager.rsplit_once(':').map_or(manager.as_str(), |(host, _)| host).trim_matches(['[', ']']);
     let login = SshLogin::open(machine, &args.ssh_option).await?;
     let machine = PreparedMachine::new(login, &args.binary, host).await?;

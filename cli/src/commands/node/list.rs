@@ -15,8 +15,11 @@ use crate::ui::table::{HealthColumn, Table};
 
 /// Lists the nodes, and explains below the table why some can't connect.
 pub(super) async fn run(client: &Client, args: &ListArgs) -> Result<()> {
-    let mut nodes = client.nodes().list(&Filters::parse(&args.filters)?).await?;
-    nodes.sort_by(|a, b| a.hostname().cmp(b.hostname()).then_with(|| a.id().cmp(b.id())));
+    let mut details = client.nodes().list_details(&Filters::parse(&args.filters)?).await?;
+    details.sort_by(|a, b| (a.node.hostname(), a.node.id()).cmp(&(b.node.hostname(), b.node.id())));
+    let behind_nat: Vec<&str> =
+        details.iter().filter(|details| details.behind_nat).map(|details| details.node.hostname()).collect();
+    let nodes: Vec<Node> = details.iter().map(|details| details.node.clone()).collect();
     let membership = client.swarm().membership().await?;
     let is_for_people = args.format.is_none() && !args.quiet;
     let is_self = |node: &Node| membership.node_id() == Some(node.id());
@@ -40,6 +43,9 @@ pub(super) async fn run(client: &Client, args: &ListArgs) -> Result<()> {
     if is_for_people {
         for node in nodes.iter().filter(|node| node.problem().is_some_and(|problem| problem != NodeProblem::Slow)) {
             note(format!("Node {}: {}", node.hostname(), node.message()));
+        }
+        if !behind_nat.is_empty() {
+            note(format!("Behind NAT: {}", behind_nat.join(", ")));
         }
     }
     Ok(())

@@ -3,6 +3,7 @@
 mod add;
 mod drain;
 mod list;
+mod paths;
 mod pretty;
 mod update;
 
@@ -34,6 +35,8 @@ pub(crate) enum Command {
         /// Nodes
         nodes: Vec<String>,
     },
+    /// Measure the network paths between nodes, and show what blocks them
+    Paths(paths::Args),
     /// Update a node
     Update(update::Args),
     /// Move the tasks of one or more nodes to others
@@ -83,6 +86,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Ls(args) => list::run(client, &args).await,
         Command::Inspect(args) => inspect(client, &args).await,
         Command::Ps { args, nodes } => ps(client, &args, nodes).await,
+        Command::Paths(args) => paths::run(client, &args).await,
         Command::Update(args) => update::run(client, &args).await,
         Command::Drain(args) => drain::run(client, &args).await,
         Command::Promote { nodes } => update::set_role(client, &nodes, Role::MANAGER).await,
@@ -95,7 +99,7 @@ async fn inspect(client: &Client, args: &Inspect) -> Result<()> {
     if !args.pretty {
         return batch::inspect(client, ObjectKind::Node, &args.nodes, args.format.as_deref()).await;
     }
-    let read = async |node: &str| batch::require(ObjectKind::Node, node, client.nodes().get(node).await);
+    let read = async |node: &str| batch::require(ObjectKind::Node, node, client.nodes().details(node).await);
     let batch = Outcomes::read(&args.nodes, read).await;
     batch.found.iter().try_for_each(pretty::print)?;
     batch.finish()

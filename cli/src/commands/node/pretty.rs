@@ -6,13 +6,14 @@ use std::fmt::Display;
 use anyhow::Result;
 use skep_client::nodes::NodeExt as _;
 use skep_model::docker::{EngineDescriptionPlugins, Node, NodeDescription, TlsInfo};
+use skep_model::swarm::NodeDetails;
 
 use crate::ui::human;
 use crate::ui::output::line;
 use crate::ui::style::Tone;
 
 /// Prints a node.
-pub(super) fn print(node: &Node) -> Result<()> {
+pub(super) fn print(NodeDetails { node, behind_nat }: &NodeDetails) -> Result<()> {
     line(format!("ID:\t\t\t{}", node.id()))?;
     let labels: BTreeMap<_, _> = node.spec.iter().flat_map(|spec| &spec.labels).flatten().collect();
     if !labels.is_empty() {
@@ -21,13 +22,13 @@ pub(super) fn print(node: &Node) -> Result<()> {
     labels.iter().try_for_each(|(name, value)| line(format!(" - {name}={value}")))?;
     line(format!("Hostname:              \t{}", node.hostname()))?;
     line(format!("Joined at:             \t{}", node.created_at.as_deref().unwrap_or_default()))?;
-    status(node)?;
+    status(node, *behind_nat)?;
     machine(node.description.clone().unwrap_or_default())?;
     line(format!("Engine Version:\t\t{}", node.engine_version()))?;
     node.tls().cloned().map_or(Ok(()), tls)
 }
 
-fn status(node: &Node) -> Result<()> {
+fn status(node: &Node, behind_nat: bool) -> Result<()> {
     line("Status:")?;
     line(format!(" State:\t\t\t{}", state(node.state())))?;
     if !node.message().is_empty() {
@@ -35,6 +36,9 @@ fn status(node: &Node) -> Result<()> {
     }
     line(format!(" Availability:         \t{}", state(node.availability())))?;
     line(format!(" Address:\t\t{}", node.address()))?;
+    if behind_nat {
+        line(" Behind NAT:\t\tYes")?;
+    }
     let Some(reachability) = node.reachability() else { return Ok(()) };
     line("Manager Status:")?;
     line(format!(" Address:\t\t{}", node.manager_address().unwrap_or_default()))?;

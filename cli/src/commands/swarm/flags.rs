@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use skep_model::docker::SwarmSpec;
-use skep_model::swarm::SwarmSettings;
+use skep_model::swarm::{DataPath, SwarmSettings};
 
 use crate::flags::parse;
 
@@ -35,6 +35,9 @@ pub(crate) struct SettingFlags {
     /// Validity period for node certificates, e.g. 2160h
     #[arg(long, value_name = "DURATION")]
     cert_expiry: Option<String>,
+    /// How the traffic of containers travels between nodes (default for a new swarm: encrypted)
+    #[arg(long, value_name = "MODE")]
+    data_path: Option<DataPathFlag>,
     /// Dispatcher heartbeat period, e.g. 5s
     #[arg(long, value_name = "DURATION")]
     dispatcher_heartbeat: Option<String>,
@@ -52,6 +55,15 @@ pub(crate) struct SettingFlags {
     task_history_limit: Option<i64>,
 }
 
+/// The values of `--data-path`.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum DataPathFlag {
+    /// WireGuard on 4790/udp; nodes may be behind NAT
+    Encrypted,
+    /// VXLAN on 4789/udp, for trusted networks in which all nodes reach each other
+    Plain,
+}
+
 /// Parses a duration for a field in which 0 means that it is not set.
 fn period_ns(flag: &str, text: &str) -> Result<i64> {
     let ns = parse::nanoseconds(text)?;
@@ -65,10 +77,20 @@ impl SettingFlags {
         self.autolock == Some(true)
     }
 
+    /// The data path, if the flag is given.
+    pub(super) fn data_path(&self) -> Option<DataPath> {
+        self.data_path.map(|flag| match flag {
+            DataPathFlag::Encrypted => DataPath::Encrypted,
+            DataPathFlag::Plain => DataPath::Plain,
+        })
+    }
+
     /// The settings that Docker's spec lacks. `None`: no flag for them is given.
     pub(super) fn own(&self) -> Result<Option<SwarmSettings>> {
         let timeout_ns = self.disconnected_timeout.as_deref().map(parse::nanoseconds).transpose()?;
-        Ok(timeout_ns.map(|ns| SwarmSettings { disconnected_timeout: Some(ns.cast_unsigned()) }))
+        let settings =
+            SwarmSettings { disconnected_timeout: timeout_ns.map(i64::cast_unsigned), data_path: self.data_path() };
+        Ok((settings != SwarmSettings::default()).then_some(settings))
     }
 
     /// Changes Docker's settings for which a flag is given.

@@ -11,7 +11,6 @@ use std::net::Ipv4Addr;
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args as _, FromArgMatches as _, Subcommand, ValueEnum};
 use skep_client::Client;
-use skep_client::nodes::NodeExt as _;
 use skep_client::swarm::{Credential, MembershipExt as _, SwarmExt as _};
 use skep_common::Hinted;
 use skep_model::docker::{NodeSpecRoleEnum as Role, SwarmSpec};
@@ -70,7 +69,7 @@ pub(crate) enum Command {
 pub(crate) struct Init {
     #[command(flatten)]
     addresses: AddressFlags,
-    /// Port number to use for data path traffic (1024 - 49151)
+    /// Port number to use for data path traffic (1024 - 49151); encrypted traffic uses the next one
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     data_path_port: u32,
     /// Default address pool in CIDR format, repeatable
@@ -100,6 +99,7 @@ impl Init {
             listen_addr: listen_addr.clone(),
             advertise_addr: Some(advertise_addr.clone()),
             data_path_addr: Some(data_path_addr.clone()),
+            data_path: self.settings.data_path(),
             data_path_port: Some(self.data_path_port),
             default_addr_pool: Some(self.default_addr_pool.clone()),
             subnet_size: Some(self.default_addr_pool_mask_length),
@@ -286,9 +286,8 @@ async fn store(client: &Client, settings: Option<SwarmSettings>) -> Result<()> {
 /// Prints the command that joins another node.
 async fn show_join_command(client: &Client, role: Role) -> Result<()> {
     let swarm = client.swarm().get().await?;
-    let membership = client.swarm().membership().await?;
-    let own = client.nodes().get(membership.node_id().unwrap_or_default()).await?;
-    let (token, address) = (swarm.join_token(role), own.manager_address().unwrap_or_default());
+    let (token, addresses) = (swarm.join_token(role), client.swarm().join_addresses().await?);
+    let address = addresses.first().ok_or_else(installer::no_join_address)?;
     line(format!(
         "To add a {role} to this swarm, run the following command:\n\n    skep swarm join --token {token} {address}\n"
     ))

@@ -1,10 +1,10 @@
 //! `skep info` and `skep version`.
 
 use anyhow::Result;
-use serde::Serialize;
+use serde::{Deserialize as _, Serialize};
 use skep_client::{Client, rename_commands};
 use skep_model::binary::BinaryVersion;
-use skep_model::docker::{LocalNodeState, SwarmInfo};
+use skep_model::docker::{LocalNodeState, SwarmInfo, SystemInfo};
 
 use crate::ui::human;
 use crate::ui::output::{self, line};
@@ -42,7 +42,10 @@ pub(crate) async fn info(client: &Client, args: FormatArgs) -> Result<()> {
     if args.format.is_some() {
         return output::inspect(&[client.system().inspect_info().await?], args.format.as_deref());
     }
-    let info = client.system().info().await?;
+    let answer = client.system().inspect_info().await?;
+    // Docker's type lacks it.
+    let data_path = answer.pointer("/Swarm/Cluster/DataPath").and_then(serde_json::Value::as_str);
+    let info = SystemInfo::deserialize(&answer)?;
     line("Client:")?;
     line(format!(" Version:    {}", env!("CARGO_PKG_VERSION")))?;
     line("\nServer:")?;
@@ -52,7 +55,7 @@ pub(crate) async fn info(client: &Client, args: FormatArgs) -> Result<()> {
     field(" Images", info.images)?;
     field(" Server Version", info.server_version)?;
     field(" Cgroup Version", info.cgroup_version)?;
-    show_swarm(info.swarm.unwrap_or_default())?;
+    show_swarm(info.swarm.unwrap_or_default(), data_path)?;
     field(" Kernel Version", info.kernel_version)?;
     field(" Operating System", info.operating_system)?;
     field(" OSType", info.os_type)?;
@@ -73,7 +76,7 @@ pub(crate) async fn info(client: &Client, args: FormatArgs) -> Result<()> {
     Ok(())
 }
 
-fn show_swarm(swarm: SwarmInfo) -> Result<()> {
+fn show_swarm(swarm: SwarmInfo, data_path: Option<&str>) -> Result<()> {
     field(" Swarm", swarm.local_node_state.map(|state| Tone::of_state(&state.to_string()).paint(state)))?;
     if let Some(error) = swarm.error.filter(|error| !error.is_empty()) {
         line(format!("  Error: {}", rename_commands(&error)))?;
@@ -88,7 +91,10 @@ fn show_swarm(swarm: SwarmInfo) -> Result<()> {
         field("  ClusterID", cluster.id)?;
         field("  Managers", swarm.managers)?;
         field("  Nodes", swarm.nodes)?;
-        field("  Data Path Port", cluster.data_path_port)?;
+        field("  Data Path", data_path.or(Some("plain")))?;
+        // The port between the nodes: the tunnel uses the one after that of VXLAN.
+        let offset = u32::from(data_path == Some("encrypted"));
+        field("  Data Path Port", cluster.data_path_port.map(|port| port.saturating_add(offset)))?;
         let limit = spec.orchestration.and_then(|orchestration| orchestration.task_history_retention_limit);
         line(format!("  Orchestration:\n   Task History Retention Limit: {}", limit.unwrap_or(0)))?;
         let heartbeat = spec.dispatcher.and_then(|dispatcher| dispatcher.heartbeat_period);

@@ -15,6 +15,7 @@ pub mod history;
 pub mod import;
 pub mod moves;
 pub mod notifications;
+pub mod paths;
 pub mod recovery;
 pub mod revision;
 pub mod routes;

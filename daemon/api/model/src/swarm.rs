@@ -7,7 +7,28 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::docker;
 
-/// The body of `POST /swarm/init`. Docker's type lacks `Availability` and `AutoLockManagers`.
+/// How the traffic of containers travels between nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum DataPath {
+    /// VXLAN, unencrypted except for networks with the option `encrypted`. All nodes must reach each other.
+    Plain,
+    /// All overlay networks use WireGuard. Nodes may be behind NAT.
+    Encrypted,
+}
+
+/// A node as in `GET /nodes/{id}`. Docker's type lacks `BehindNAT`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct NodeDetails {
+    /// What Docker has too.
+    #[serde(flatten)]
+    pub node: docker::Node,
+    /// Other nodes can't connect to this one, because of NAT or a firewall.
+    #[serde(rename = "BehindNAT", default, skip_serializing_if = "crate::is_default")]
+    pub behind_nat: bool,
+}
+
+/// The body of `POST /swarm/init`. Docker's type lacks `Availability`, `AutoLockManagers` and `DataPath`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct InitRequest {
@@ -17,7 +38,10 @@ pub struct InitRequest {
     pub advertise_addr: Option<String>,
     /// The address for the traffic of overlay networks.
     pub data_path_addr: Option<String>,
-    /// The UDP port of overlay networks.
+    /// `None`: that of the node's settings, by default encrypted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_path: Option<DataPath>,
+    /// The UDP port of plain overlay networks. Encrypted ones use the next port.
     pub data_path_port: Option<u32>,
     /// The ranges from which networks get their subnets.
     pub default_addr_pool: Option<Vec<String>>,
@@ -79,6 +103,9 @@ pub struct SwarmSettings {
     /// How long a node may be disconnected before its tasks are replaced, in nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disconnected_timeout: Option<u64>,
+    /// How the traffic of containers travels between nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_path: Option<DataPath>,
 }
 
 /// The query of `POST /swarm/restore`.

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bollard_stubs::models::{self, SwarmSpecCaConfigExternalCasProtocolEnum as Protocol};
 use serde_json::Value;
-use skep_model::swarm::UnlockKey;
+use skep_model::swarm::{DataPath, UnlockKey};
 use skep_proto::v1;
 
 use super::{
@@ -50,6 +50,8 @@ pub(crate) fn spec_in(mut model: models::SwarmSpec) -> Result<v1::ClusterSpec, E
         force_rotate: ca.force_rotate.unwrap_or(0),
         // The leader sets it from its label.
         disconnected_timeout_ns: None,
+        // Docker's settings lack it. A swarm that is imported from Docker keeps this value.
+        data_path: v1::DataPath::Plain.into(),
     };
     lossless::check(&given, &write(&to_model(&spec)))?;
     Ok(spec)
@@ -129,12 +131,21 @@ pub(crate) fn cluster_out(cluster: &v1::Cluster, tokens: bool) -> Value {
             manager: Some(tokens.manager.clone()),
         }),
     });
-    if let Some(members) = value.as_object_mut()
-        && !tokens
-    {
-        members.remove("JoinTokens");
+    if let Some(members) = value.as_object_mut() {
+        let data_path = if cluster.is_encrypted() { DataPath::Encrypted } else { DataPath::Plain };
+        members.insert("DataPath".to_owned(), write(&data_path));
+        if !tokens {
+            members.remove("JoinTokens");
+        }
     }
     value
+}
+
+pub(crate) fn data_path_in(data_path: DataPath) -> v1::DataPath {
+    match data_path {
+        DataPath::Plain => v1::DataPath::Plain,
+        DataPath::Encrypted => v1::DataPath::Encrypted,
+    }
 }
 
 /// The root certificate that is trusted, and the subject and the public key of the CA that signs certificates, in

@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bollard_stubs::models;
 use serde_json::Value;
+use skep_model::swarm::NodeDetails;
 use skep_proto::v1;
 
 use super::{
@@ -56,7 +57,7 @@ fn spec_model(spec: &v1::NodeSpec) -> models::NodeSpec {
 /// A node as in `GET /nodes/{id}`.
 pub(crate) fn node_out(node: &v1::Node) -> Value {
     let meta = node.meta.as_ref();
-    write(&models::Node {
+    let model = models::Node {
         id: Some(node.id.clone()),
         version: version(meta),
         created_at: created(meta),
@@ -74,7 +75,8 @@ pub(crate) fn node_out(node: &v1::Node) -> Value {
             }),
             addr: Some(manager.address.clone()),
         }),
-    })
+    };
+    write(&NodeDetails { node: model, behind_nat: node.is_behind_nat() })
 }
 
 fn description_out(description: &v1::NodeDescription) -> models::NodeDescription {

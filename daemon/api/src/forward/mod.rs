@@ -10,6 +10,7 @@ mod events;
 mod forwarder;
 mod history;
 mod lists;
+mod paths;
 mod search;
 
 use std::sync::Arc;
@@ -193,7 +194,7 @@ async fn merge(
     let (is_manager, uri) = (forwarder.others.are_known(), request.uri().clone());
     let is_list = matches!(merged, Merged::Containers | Merged::Volumes);
     let all_nodes = match (merged, take_filter(&uri, "scope")) {
-        (Merged::Usage | Merged::History, _) => is_manager,
+        (Merged::Usage | Merged::History | Merged::Paths, _) => is_manager,
         (_, Some((scopes, without_scope))) => {
             if is_list {
                 let known = ["local", "swarm", CLUSTER_SCOPE];
@@ -224,6 +225,7 @@ async fn merge(
         Merged::Volumes => lists::volumes(forwarder, version, selected, request).await,
         Merged::Usage => lists::usage(forwarder, version, selected, request).await,
         Merged::History => Ok(axum::Json(history::of_nodes(forwarder, selected, &uri).await?).into_response()),
+        Merged::Paths => paths::of_nodes(forwarder, selected, &uri).await,
         Merged::Events => events::events(forwarder, version, &uri, request).await,
     }
 }

@@ -168,6 +168,8 @@ pub(crate) enum Merged {
     Usage,
     /// The histories of all nodes, or of the one in the parameter `node`.
     History,
+    /// The network paths from all nodes, or from the one in the parameter `node`.
+    Paths,
     /// With the filter `scope=cluster`, the events of the swarm and of the containers of all nodes.
     Events,
 }

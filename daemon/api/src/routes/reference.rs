@@ -61,6 +61,8 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm
         swarm::recovery::restore,
         swarm::recovery::recover,
         swarm::changes::follow,
+        swarm::paths::measure,
+        swarm::paths::list,
         swarm::conditions::list,
         swarm::conditions::failures,
         services::host_names::list,
@@ -118,7 +120,7 @@ fn answering_node(route: &Route) -> &'static str {
         Forwarding::Volume(..) => "the volume's node",
         Forwarding::OwnContainer => "this node, for its own containers",
         Forwarding::Merged(Merged::Containers | Merged::Volumes) => "the nodes in the filters `scope` and `node`",
-        Forwarding::Merged(Merged::Usage | Merged::History) => "all nodes",
+        Forwarding::Merged(Merged::Usage | Merged::History | Merged::Paths) => "all nodes",
         Forwarding::Merged(Merged::Events) => "all nodes, with the filter `scope=cluster`",
     }
 }

@@ -16,7 +16,7 @@ use crate::containers::{archive, attach, exec, lifecycle, logs, port_forward, st
 use crate::images::{commit, registries};
 use crate::protocol::route::Access::{Administration, Change, Delegation, ExecAndFiles, Following, Logs, Read};
 use crate::protocol::route::Forwarding::{Container, ContainerInBody, Exec, Merged, Never, Node, OwnContainer, Volume};
-use crate::protocol::route::Merged::{Containers, Events, History, Usage, Volumes};
+use crate::protocol::route::Merged::{Containers, Events, History, Paths, Usage, Volumes};
 use crate::protocol::route::On;
 use crate::protocol::route::Reply::{
     Bytes, ContainerDetails, Details, Json, JsonLines, NewExec, Report, ReportLines, VolumeDetails,
@@ -26,7 +26,7 @@ use crate::protocol::route::Verb::{Any, Delete, Get, Head, Post, Put};
 use crate::routes::row::{Row, docker, skep};
 use crate::secrets_configs::{configs, secrets};
 use crate::services::host_names;
-use crate::swarm::{backup, changes, conditions, import, notifications, recovery};
+use crate::swarm::{backup, changes, conditions, import, notifications, paths, recovery};
 use crate::system::{binary, certificate, info, metrics, ping, unsupported, usage, version};
 use crate::volumes::backups;
 use crate::{
@@ -39,6 +39,7 @@ pub(super) fn node() -> Vec<Row<Arc<dyn NodeInfo>>> {
         docker(Get, "/_ping", ping::ping, Read(On::Nothing), Never),
         docker(Get, "/version", version::version, Read(On::Nothing), Never),
         skep(Get, "/certificate", certificate::inspect, Read(On::AllStacks), Node(Json, Quick)),
+        skep(Get, "/paths", paths::measure, Read(On::AllStacks), Node(Json, Quick)),
     ]
 }
 
@@ -103,6 +104,7 @@ pub(super) fn swarm() -> Vec<Row<SharedContext<SwarmContext>>> {
         skep(Post, "/swarm/restore", backup::restore, Administration, Never),
         skep(Post, "/swarm/follow", backup::follow, Administration, Never),
         skep(Get, "/swarm/volumes", volumes::swarm::list, Read(On::Swarm), Never),
+        skep(Get, "/swarm/paths", paths::list, Read(On::AllStacks), Merged(Paths)),
         skep(Get, "/swarm/changes", changes::follow, Read(On::Health), Never),
         skep(Get, "/conditions", conditions::list, Read(On::Health), Never),
         skep(Post, "/swarm/rebalance", services::rebalance_all, Change(On::Machine), Never),

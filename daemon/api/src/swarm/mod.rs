@@ -5,6 +5,7 @@ pub(crate) mod changes;
 pub(crate) mod conditions;
 pub mod import;
 pub(crate) mod notifications;
+pub(crate) mod paths;
 pub(crate) mod recovery;
 
 use std::time::Duration;
@@ -14,7 +15,8 @@ use axum::response::{IntoResponse as _, Response};
 use bollard_stubs::models::SwarmSpec;
 use http::StatusCode;
 use serde_json::Value;
-use skep_model::swarm::{InitRequest, JoinRequest, SwarmSettings, UnlockKey};
+use skep_admission::validate;
+use skep_model::swarm::{DataPath, InitRequest, JoinRequest, SwarmSettings, UnlockKey};
 use skep_proto::v1;
 
 use super::backends::{Addresses, Init, Join, SwarmState};
@@ -37,6 +39,7 @@ pub(crate) async fn init(swarm: Swarm, JsonBody(body): JsonBody<InitRequest>) ->
     spec.auto_lock |= body.auto_lock_managers == Some(true);
     let request = Init {
         addresses: addresses(body.listen_addr, body.advertise_addr, body.data_path_addr)?,
+        data_path: body.data_path.map(convert::cluster::data_path_in),
         data_path_port: body.data_path_port.unwrap_or(0),
         default_address_pools: body.default_addr_pool.unwrap_or_default(),
         subnet_size: body.subnet_size.unwrap_or(0),
@@ -105,9 +108,13 @@ pub(crate) async fn update(
 ) -> Result<StatusCode, ApiError> {
     let control = swarm.control().await?;
     let root_ca = convert::cluster::new_root_in(&mut body)?;
+    let version = params.number("version")?;
+    let mut spec = convert::cluster::spec_in(body)?;
+    // Docker's settings lack the data path. If it changes meanwhile, the version is outdated.
+    spec.data_path = swarm.get_cluster().await?.spec().data_path;
     let request = v1::UpdateClusterRequest {
-        version: params.number("version")?,
-        spec: Some(convert::cluster::spec_in(body)?),
+        version,
+        spec: Some(spec),
         rotate_worker_token: params.flag("rotateWorkerToken"),
         rotate_manager_token: params.flag("rotateManagerToken"),
         rotate_unlock_key: params.flag("rotateManagerUnlockKey"),
@@ -123,16 +130,23 @@ pub(crate) async fn update(
     request_body = SwarmSettings,
     responses((status = 200, description = "The settings are stored.")),
 ))]
-pub(crate) async fn settings(swarm: Swarm, JsonBody(body): JsonBody<SwarmSettings>) -> Result<(), ApiError> {
+pub(crate) async fn settings(swarm: Swarm, JsonBody(body): JsonBody<SwarmSettings>) -> Result<Response, ApiError> {
     let cluster = swarm.get_cluster().await?;
     let mut spec = cluster.spec().clone();
     if let Some(timeout_ns) = body.disconnected_timeout {
         spec.set_disconnected_timeout(Duration::from_nanos(timeout_ns));
     }
+    if let Some(data_path) = body.data_path {
+        spec.set_data_path(convert::cluster::data_path_in(data_path));
+    }
+    let warning = match body.data_path {
+        Some(DataPath::Plain) => validate::plain_data_path_warning(&swarm.list_nodes().await?),
+        Some(DataPath::Encrypted) | None => None,
+    };
     let version = cluster.meta.as_ref().map_or(0, v1::Meta::client_version);
     let request = v1::UpdateClusterRequest { version, spec: Some(spec), ..Default::default() };
     swarm.control().await?.update_cluster(swarm.call(request)).await?;
-    Ok(())
+    Ok(with_warning(StatusCode::OK, warning.as_deref()))
 }
 
 pub(crate) async fn unlock_key(swarm: Swarm) -> Result<Json<UnlockKey>, ApiError> {

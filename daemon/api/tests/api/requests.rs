@@ -220,6 +220,19 @@ async fn own_routes_drain_a_node_and_change_settings() {
 }
 
 #[tokio::test]
+async fn docker_s_update_keeps_the_data_path() {
+    let server = Server::start(&[Mount::Swarm]);
+    server.init().await;
+    for data_path in ["encrypted", "plain"] {
+        assert_eq!(server.call("POST", "/swarm/settings", Some(json!({ "DataPath": data_path }))).await.status, 200);
+        let swarm = server.get("/swarm").await.json();
+        let update = format!("/swarm/update?version={}", swarm["Version"]["Index"]);
+        assert_eq!(server.call("POST", &update, Some(swarm["Spec"].clone())).await.status, 200);
+        assert_eq!(server.get("/swarm").await.json()["DataPath"], json!(data_path));
+    }
+}
+
+#[tokio::test]
 async fn nodes_secrets_and_configs() {
     let server = Server::start(&[Mount::Swarm]);
     let node = server.init().await;

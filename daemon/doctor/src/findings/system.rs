@@ -42,7 +42,12 @@ fn feature(feature: Feature) -> (&'static str, Severity, &'static str, &'static 
             ("egress hook of nftables", Error, "Skep needs it", advice)
         }
         Feature::WireGuard => ("WireGuard", Note, "encrypted networks use a slower program instead", ""),
-        Feature::Tun => ("TUN devices", Warning, "encrypted networks can't be used", "Load the module: modprobe tun"),
+        Feature::Tun => (
+            "TUN devices",
+            Warning,
+            "encrypted networks can't be used, so a swarm needs the plain data path",
+            "Load the module: modprobe tun",
+        ),
     }
 }
 

@@ -138,7 +138,7 @@ fn containers_work_behind_ufw_and_leave_no_rule() -> Result<()> {
     let Some(scene) = Scene::new("ufw", 1)? else { return Ok(()) };
     scene.sh("n1", "ufw --force enable")?;
     let answer = scene.sh("n1", "skep swarm init")?;
-    ensure!(answer.contains("ufw closes 2377/tcp, 7946/tcp, 4789/udp, 4790/udp"), "{answer}");
+    ensure!(answer.contains("ufw closes 2377/tcp, 7946/tcp, 4790/udp"), "{answer}");
     scene.deploy()?;
     scene.works("n1")?;
     scene.opens_nothing_else("n1")?;
@@ -181,7 +181,8 @@ mod long {
     fn join_names_closed_ports_and_nodes_work_after_reloads_and_reboots() -> Result<()> {
         let Some(scene) = Scene::new("walls", 2)? else { return Ok(()) };
         let lab = &scene.cluster.lab;
-        scene.sh("n1", "ufw --force enable && skep swarm init")?;
+        // In an encrypted swarm, a node behind a firewall needs no open port.
+        scene.sh("n1", "ufw --force enable && skep swarm init --data-path plain")?;
         start_firewalld(&scene, "n2")?;
         let token = scene.sh("n1", "skep swarm join-token --quiet worker")?;
         let join = format!("skep swarm join --token {} {}", token.trim(), lab.address("n1")?);

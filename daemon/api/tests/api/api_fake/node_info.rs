@@ -52,6 +52,10 @@ impl NodeInfo for Fake {
         Box::pin(async { Vec::new() })
     }
 
+    fn measure_paths(&self) -> BoxFuture<'_, Result<Vec<skep_model::paths::MeasuredPath>, ApiError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
     fn address_warning(&self) -> Option<String> {
         None
     }

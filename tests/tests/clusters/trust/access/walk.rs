@@ -20,7 +20,11 @@ const OPENED: [(&str, &str); 6] = [
          /swarm/changes /swarm/volumes /containers/json /containers/{id}/json /containers/{id}/top /containers/{id}/stats
          POST /containers/{id}/wait",
     ),
-    ("all", "GET /program /certificate /metrics /nodes/{id}/drain /swarm/moves/{name} /images/json /plugins"),
+    (
+        "all",
+        "GET /program /certificate /paths /swarm/paths /metrics /nodes/{id}/drain /swarm/moves/{name} /images/json
+         /plugins",
+    ),
     ("logs", "GET /services/{id}/logs /services/{id}/failures /tasks/{id}/logs /containers/{id}/logs"),
     (
         "exec",
