@@ -11,8 +11,9 @@ use rustix::net::{
 
 use crate::ns::{Namespace, Result, os_errno};
 
-/// An echo request without data: type, code, checksum, identifier and sequence number (RFC 792).
-const REQUEST: [u8; 8] = [ECHO_REQUEST, 0, 0xf7, 0xff, 0, 0, 0, 0];
+/// An echo request without data: type, code, checksum, identifier and sequence number (RFC 792). Linux gives a
+/// reply that has only zeros a wrong checksum.
+const REQUEST: [u8; 8] = [ECHO_REQUEST, 0, 0xf7, 0xfe, 0, 1, 0, 0];
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
 /// Size of the receive buffer in bytes: enough for the echoes of some thousand nodes.

@@ -129,7 +129,16 @@ pub struct VirtioHeader {
     /// holds the sum of the pseudo-header until then.
     pub checksum: Option<(u16, u16)>,
     /// Set for a GSO packet.
-    pub gso: Option<TunnelGso>,
+    pub gso: Option<Gso>,
+}
+
+/// The kinds of GSO packets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Gso {
+    /// One large TCP segment, with the payload of each smaller one in bytes.
+    Tcp(u16),
+    /// The same in a VXLAN.
+    Vxlan(TunnelGso),
 }
 
 /// A GSO packet: one large TCP segment in a VXLAN, to be divided into smaller ones.
@@ -174,13 +183,14 @@ impl VirtioHeader {
         let checksum = if flags & NEEDS_CHECKSUM == 0 { None } else { Some((word(6).checked_sub(ETHERNET)?, word(8))) };
         let gso = match (kind & !(IN_IPV4 | IN_IPV6), kind & (IN_IPV4 | IN_IPV6)) {
             (0, _) => None,
-            (TCP_IPV4 | TCP_IPV6, IN_IPV4 | IN_IPV6) if word(4) > 0 => Some(TunnelGso {
+            (TCP_IPV4 | TCP_IPV6, 0) if word(4) > 0 => Some(Gso::Tcp(word(4))),
+            (TCP_IPV4 | TCP_IPV6, IN_IPV4 | IN_IPV6) if word(4) > 0 => Some(Gso::Vxlan(TunnelGso {
                 size: word(4),
                 udp: word(20).checked_sub(ETHERNET)?,
                 inner: word(22).checked_sub(ETHERNET)?,
                 inner_ipv6: kind & TCP_IPV6 != 0,
                 udp_checksum: flags & UDP_CHECKSUM != 0,
-            }),
+            })),
             _ => return None,
         };
         Some(Self { ipv6, checksum, gso })
@@ -197,13 +207,20 @@ impl VirtioHeader {
             put(6, from + ETHERNET);
             put(8, at);
         }
-        if let Some(gso) = &self.gso {
-            kind = if gso.inner_ipv6 { TCP_IPV6 } else { TCP_IPV4 };
-            kind |= if self.ipv6 { IN_IPV6 } else { IN_IPV4 };
-            flags |= if gso.udp_checksum { UDP_CHECKSUM } else { 0 };
-            put(4, gso.size);
-            put(20, gso.udp + ETHERNET);
-            put(22, gso.inner + ETHERNET);
+        match self.gso {
+            Some(Gso::Tcp(size)) => {
+                kind = if self.ipv6 { TCP_IPV6 } else { TCP_IPV4 };
+                put(4, size);
+            }
+            Some(Gso::Vxlan(gso)) => {
+                kind = if gso.inner_ipv6 { TCP_IPV6 } else { TCP_IPV4 };
+                kind |= if self.ipv6 { IN_IPV6 } else { IN_IPV4 };
+                flags |= if gso.udp_checksum { UDP_CHECKSUM } else { 0 };
+                put(4, gso.size);
+                put(20, gso.udp + ETHERNET);
+                put(22, gso.inner + ETHERNET);
+            }
+            None => {}
         }
         (head[0], head[1]) = (flags, kind);
         let [destination, source] = [VIRTIO, VIRTIO + 6].map(|at| at..at + 6);
@@ -220,7 +237,7 @@ mod tests {
 
     #[test]
     fn encoded_headers_are_decoded() {
-        let gso = TunnelGso { size: 1380, udp: 20, inner: 50, inner_ipv6: true, udp_checksum: true };
+        let gso = Gso::Vxlan(TunnelGso { size: 1380, udp: 20, inner: 50, inner_ipv6: true, udp_checksum: true });
         let large = VirtioHeader { ipv6: false, checksum: Some((90, 16)), gso: Some(gso) };
         for head in [VirtioHeader::default(), VirtioHeader { ipv6: true, checksum: Some((20, 6)), gso: None }, large] {
             assert_eq!(VirtioHeader::decode(&head.encode()), Some(head));

@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use rtnetlink::packet_route::address::AddressHeaderFlags;
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMetric};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
@@ -32,6 +33,9 @@ const RECEIVE_BUFFER: usize = 8 << 20;
 const MAX_OVERHEAD: usize = 160;
 /// Number of buffers for one receive call.
 const RECEIVE_BUFFERS: usize = 4;
+/// The largest TCP segment of calls between daemons, in bytes. It fits a path of 1280 bytes, because no ICMP error from
+/// outside reaches the tunnel's namespace. Containers use the MTU that was measured for their network instead.
+const MAX_SEGMENT: u32 = 1160;
 /// How long to wait if the socket's send buffer is full.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -83,7 +87,7 @@ pub(crate) async fn configure_link(
             .context("set the tunnel's link up")?;
 
         let mut address = handle.address().add(index, own.address, if own.address.is_ipv4() { 32 } else { 128 });
-        let route = if own.address.is_ipv4() {
+        let mut route = if own.address.is_ipv4() {
             RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).build()
         } else {
             // The address could not be used until duplicate address detection is complete.
@@ -96,6 +100,7 @@ pub(crate) async fn configure_link(
             let added = handle.address().add(index, probe.into(), 32).execute().await;
             added.with_context(|| format!("add address {probe} to the tunnel's link"))?;
         }
+        route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Advmss(MAX_SEGMENT)]));
         handle.route().add(route).execute().await.context("add the default route to the tunnel's link")
     })
     .await

@@ -2,9 +2,10 @@
 //! before encryption, and [`Coalescer`] merges received segments into one large packet for the kernel. This saves time
 //! because the kernel handles a large packet about as fast as a small one. Pure.
 //!
-//! Headers of these packets: IP, UDP, VXLAN, Ethernet, IP, TCP.
+//! Headers of these packets: IP, UDP, VXLAN, Ethernet, IP, TCP. The calls between daemons are TCP without VXLAN; their
+//! packets are divided too, but not merged.
 
-use skep_net_kernel::tap::{TunnelGso, VirtioHeader};
+use skep_net_kernel::tap::{Gso, TunnelGso, VirtioHeader};
 
 /// Maximum size of an IP packet.
 pub(crate) const MAX_PACKET: usize = 65_535;
@@ -84,6 +85,15 @@ impl Ip {
         }
     }
 
+    /// Gives a segment an identification of its own.
+    fn advance_id(self, packet: &mut [u8], number: u16) {
+        if !self.ipv6 {
+            let at = self.at + 4;
+            let id = u16::from_be_bytes([packet[at], packet[at + 1]]).wrapping_add(number);
+            put(packet, at, id.to_be_bytes());
+        }
+    }
+
     /// `None` for headers with options, fragments, and a wrong length or checksum.
     fn parse(packet: &[u8], at: usize, protocol: u8) -> Option<Self> {
         let header = packet.get(at..)?;
@@ -99,6 +109,51 @@ impl Ip {
             }
             _ => None,
         }
+    }
+}
+
+/// The place of a segment in its GSO packet.
+#[derive(Debug, Clone, Copy)]
+struct Position {
+    number: u16,
+    sequence: u32,
+    is_last: bool,
+}
+
+fn sequence_at(packet: &[u8], tcp: usize) -> u32 {
+    u32::from_be_bytes([packet[tcp + 4], packet[tcp + 5], packet[tcp + 6], packet[tcp + 7]])
+}
+
+/// The offset of the payload of a TCP segment. `None`: its header is cut off, or there is no payload.
+fn payload_offset(packet: &[u8], tcp: usize) -> Option<usize> {
+    let data = tcp + usize::from(packet.get(tcp + 12)? >> 4) * 4;
+    (tcp + 20 <= data && data < packet.len()).then_some(data)
+}
+
+/// Corrects the IP and TCP headers of a segment. They are a copy of the headers of the GSO packet.
+fn complete_tcp(packet: &mut [u8], ip: Ip, tcp: usize, Position { number, sequence, is_last }: Position) {
+    ip.advance_id(packet, number);
+    ip.complete(packet);
+    let header = &mut packet[tcp..];
+    header[4..8].copy_from_slice(&sequence.to_be_bytes());
+    header[FLAGS] &= if is_last { u8::MAX } else { !FIN_PSH } & if number == 0 { u8::MAX } else { !CWR };
+    put(header, CHECKSUM, [0, 0]);
+    let whole = ip.pseudo_header(packet, TCP, length(packet.len() - tcp)) + sum(&packet[tcp..]);
+    put(packet, tcp + CHECKSUM, checksum(whole));
+}
+
+/// Calls `each` with the headers and up to `size` bytes of the payload, until all of it is used.
+fn divide(packet: &[u8], tcp: usize, size: u16, buffer: &mut Vec<u8>, mut each: impl FnMut(&mut [u8], Position)) {
+    let Some(data) = payload_offset(packet, tcp) else { return };
+    let (headers, payload) = packet.split_at(data);
+    let (size, mut sequence) = (usize::from(size), sequence_at(packet, tcp));
+    let last = payload.len().div_ceil(size) - 1;
+    for (number, part) in payload.chunks(size).enumerate() {
+        buffer.clear();
+        buffer.extend_from_slice(headers);
+        buffer.extend_from_slice(part);
+        each(buffer, Position { number: length(number), sequence, is_last: number == last });
+        sequence = sequence.wrapping_add(length(part.len()).into());
     }
 }
 
@@ -127,8 +182,8 @@ impl Layout {
         };
         let inner = Ip::parse(packet, udp + TUNNEL_HEADERS, TCP).filter(|inner| inner.ipv6 == expected)?;
         let tcp = inner.at + inner.header();
-        let data = tcp + usize::from(packet.get(tcp + 12)? >> 4) * 4;
-        let ordinary = packet[tcp + FLAGS] & !PSH == ACK && data >= tcp + 20 && data < packet.len();
+        let data = payload_offset(packet, tcp)?;
+        let ordinary = packet[tcp + FLAGS] & !PSH == ACK;
         let layout = Self { outer, udp, inner, tcp, data, udp_checksum: between[6..8] != [0, 0] };
         (ordinary && fold(layout.tcp_sum(packet)) == [0xff; 2]).then_some(layout)
     }
@@ -138,10 +193,9 @@ impl Layout {
         let (tcp, udp) = (usize::from(tcp), usize::from(gso.udp));
         let outer = Ip { at: 0, ipv6 };
         let inner = Ip { at: gso.inner.into(), ipv6: gso.inner_ipv6 };
-        let data = tcp + usize::from(packet.get(tcp + 12)? >> 4) * 4;
+        let data = payload_offset(packet, tcp)?;
         let in_order = outer.header() <= udp && udp + 8 <= inner.at && inner.at + inner.header() <= tcp;
-        let complete = in_order && tcp + 20 <= data && data < packet.len();
-        complete.then_some(Self { outer, udp, inner, tcp, data, udp_checksum: gso.udp_checksum })
+        in_order.then_some(Self { outer, udp, inner, tcp, data, udp_checksum: gso.udp_checksum })
     }
 
     /// The headers with all fields set to zero that differ between segments of one connection.
@@ -166,33 +220,18 @@ impl Layout {
         self.inner.pseudo_header(packet, TCP, length(packet.len() - self.tcp)) + sum(&packet[self.tcp..])
     }
 
-    /// Writes all lengths, and the checksums of both IP headers.
-    fn complete(&self, packet: &mut [u8]) {
-        self.inner.complete(packet);
+    /// Writes the lengths of the outer headers, and the checksum of the outer IP header.
+    fn complete_outer(&self, packet: &mut [u8]) {
         put(packet, self.udp + 4, length(packet.len() - self.udp).to_be_bytes());
         put(packet, self.udp + 6, [0, 0]);
         self.outer.complete(packet);
     }
 
-    fn sequence(&self, packet: &[u8]) -> u32 {
-        let at = self.tcp + 4;
-        u32::from_be_bytes([packet[at], packet[at + 1], packet[at + 2], packet[at + 3]])
-    }
-
     /// Corrects the headers of a segment. They are a copy of the headers of the GSO packet.
-    fn complete_segment(&self, packet: &mut [u8], number: u16, sequence: u32, last: bool) {
-        for ip in [self.outer, self.inner].into_iter().filter(|ip| !ip.ipv6) {
-            let at = ip.at + 4;
-            let id = u16::from_be_bytes([packet[at], packet[at + 1]]).wrapping_add(number);
-            put(packet, at, id.to_be_bytes());
-        }
-        self.complete(packet);
-        let tcp = &mut packet[self.tcp..];
-        tcp[4..8].copy_from_slice(&sequence.to_be_bytes());
-        tcp[FLAGS] &= if last { u8::MAX } else { !FIN_PSH } & if number == 0 { u8::MAX } else { !CWR };
-        put(tcp, CHECKSUM, [0, 0]);
-        let sum_of_tcp = checksum(self.tcp_sum(packet));
-        put(packet, self.tcp + CHECKSUM, sum_of_tcp);
+    fn complete_segment(&self, packet: &mut [u8], position: Position) {
+        complete_tcp(packet, self.inner, self.tcp, position);
+        self.outer.advance_id(packet, position.number);
+        self.complete_outer(packet);
         if self.udp_checksum {
             // With a valid TCP checksum, the TCP segment sums up to the complement of its pseudo-header. This saves a
             // second pass.
@@ -215,18 +254,20 @@ pub(crate) fn segment_packet(
     mut each: impl FnMut(&[u8]),
 ) {
     match (head.checksum, &head.gso) {
-        (Some((tcp, _)), Some(gso)) => {
+        (Some((tcp, _)), Some(Gso::Vxlan(gso))) => {
             let Some(layout) = Layout::of(gso, head.ipv6, tcp, packet) else { return };
-            let (headers, data) = packet.split_at(layout.data);
-            let (size, mut sequence) = (usize::from(gso.size), layout.sequence(packet));
-            let last = data.len().div_ceil(size) - 1;
-            for (number, part) in data.chunks(size).enumerate() {
-                buffer.clear();
-                buffer.extend_from_slice(headers);
-                buffer.extend_from_slice(part);
-                layout.complete_segment(buffer, length(number), sequence, number == last);
-                sequence = sequence.wrapping_add(length(part.len()).into());
-                each(buffer);
+            divide(packet, layout.tcp, gso.size, buffer, |segment, position| {
+                layout.complete_segment(segment, position);
+                each(segment);
+            });
+        }
+        (Some((tcp, _)), Some(Gso::Tcp(size))) => {
+            let (ip, tcp) = (Ip { at: 0, ipv6: head.ipv6 }, usize::from(tcp));
+            if tcp >= ip.header() {
+                divide(packet, tcp, *size, buffer, |segment, position| {
+                    complete_tcp(segment, ip, tcp, position);
+                    each(segment);
+                });
             }
         }
         (Some((from, at)), None) => {
@@ -279,7 +320,7 @@ impl Coalescer {
         self.buffer.extend_from_slice(packet);
         self.expected = layout.filter(|layout| packet[layout.tcp + FLAGS] & PSH == 0).map(|layout| {
             let size = packet.len() - layout.data;
-            let sequence = layout.sequence(packet).wrapping_add(length(size).into());
+            let sequence = sequence_at(packet, layout.tcp).wrapping_add(length(size).into());
             Expected { layout, common: layout.common(packet), sequence, size }
         });
     }
@@ -288,7 +329,7 @@ impl Coalescer {
         let Some(expected) = &mut self.expected else { return false };
         let data = &packet[layout.data..];
         let follows = expected.layout == *layout
-            && expected.sequence == layout.sequence(packet)
+            && expected.sequence == sequence_at(packet, layout.tcp)
             && data.len() <= expected.size
             && self.buffer.len() - VirtioHeader::SIZE + data.len() <= MAX_PACKET
             && expected.common == layout.common(packet);
@@ -311,7 +352,8 @@ impl Coalescer {
         self.expected = None;
         if let Some((layout, size)) = self.coalesced.take() {
             let packet = &mut self.buffer[VirtioHeader::SIZE..];
-            layout.complete(packet);
+            layout.inner.complete(packet);
+            layout.complete_outer(packet);
             // Only pseudo-header sums: the kernel computes the checksums if the packet leaves the machine.
             let tcp = fold(layout.inner.pseudo_header(packet, TCP, length(packet.len() - layout.tcp)));
             put(packet, layout.tcp + CHECKSUM, tcp);
@@ -327,7 +369,7 @@ impl Coalescer {
                 udp_checksum: layout.udp_checksum,
             };
             let checksum = Some((length(layout.tcp), length(CHECKSUM)));
-            let head = VirtioHeader { ipv6: layout.outer.ipv6, checksum, gso: Some(gso) };
+            let head = VirtioHeader { ipv6: layout.outer.ipv6, checksum, gso: Some(Gso::Vxlan(gso)) };
             self.buffer[..VirtioHeader::SIZE].copy_from_slice(&head.encode());
         }
         if !self.buffer.is_empty() {
@@ -377,7 +419,7 @@ mod tests {
         packet.extend([0, 0, 0, 9, 0x80, flags, 1, 0, 0, 0, 0, 0, 1, 1, 8, 10, 0, 0, 0, 1, 0, 0, 0, 2]);
         packet.extend(data);
         let layout = Layout { outer, udp, inner, tcp, data: packet.len() - data.len(), udp_checksum };
-        layout.complete_segment(&mut packet, number, sequence, true);
+        layout.complete_segment(&mut packet, Position { number, sequence, is_last: true });
         packet
     }
 
@@ -410,6 +452,14 @@ mod tests {
         let packet = packet(kind, 0, 1, ACK, b"odd");
         let udp = Ip { at: 0, ipv6: true }.pseudo_header(&packet, UDP, length(packet.len() - 40)) + sum(&packet[40..]);
         assert_eq!(fold(udp), [0xff; 2]);
+    }
+
+    #[test]
+    fn tcp_without_vxlan_is_divided_like_the_inner_packet_of_a_vxlan() {
+        let inner = |number, sequence, data: &[u8]| packet(Kind::default(), number, sequence, ACK, data).split_off(50);
+        let head = VirtioHeader { ipv6: false, checksum: Some((20, 16)), gso: Some(Gso::Tcp(2)) };
+        let mut written = [[&head.encode()[..], &inner(0, 7, b"odd")].concat()];
+        assert_eq!(segmented(&mut written), [inner(0, 7, b"od"), inner(1, 9, b"d")]);
     }
 
     proptest! {

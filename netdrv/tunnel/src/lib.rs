@@ -11,6 +11,19 @@
 //!
 //! [`run`] is the main function of the tunnel's process. The network driver uses [`Client`] to start it, to
 //! configure the peers, and to keep it healthy.
+//!
+//! # Walk: a relayed path
+//!
+//! Two nodes behind different NATs exchange a packet.
+//!
+//! 1. The leader gives each node a tunnel address, which is its VTEP (`manager/plan/src/cluster/paths.rs`). It tries to
+//!    connect to each new node, and marks these two as behind NAT (`manager/src/nodes/reachability.rs`).
+//! 2. The tunnel's process probes each direct path (`netdrv/tunnel/src/probes.rs`), and the worker reports the peers
+//!    that don't answer.
+//! 3. The leader chooses a manager as the pair's relay. Both nodes send the packets for the other's tunnel address to
+//!    that manager (`netdrv/tunnel/src/routes.rs`), whose kernel forwards them. They keep probing the direct path.
+//! 4. Calls between their daemons, and Raft's if they are managers, take the same path, with mutual TLS
+//!    (`daemon/src/identity/dial.rs`). Calls to a node that is not behind NAT don't use the tunnel.
 
 #![forbid(unsafe_code)]
 

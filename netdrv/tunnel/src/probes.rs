@@ -72,8 +72,8 @@ impl Probes {
         let (turn, mut round) = (self.take_turn(), Round::default());
         for (address, path) in &mut self.paths {
             path.end_round();
-            if path.silence > RENEW_AFTER {
-                path.silence = 1;
+            if path.needs_new_session() {
+                path.silent_rounds = 0;
                 round.renew.push(path.peer.key);
             }
             if path.needs_every_round() || turn.contains(address) {
@@ -116,8 +116,10 @@ struct DirectPath {
     /// One bit for each of the last probes, the newest in the lowest. It is set if the probe was lost.
     losses: u16,
     answers_in_a_row: u32,
-    /// One more than the number of whole rounds with a probe since an echo of the peer has arrived.
-    silence: u32,
+    /// Whether an echo of the peer has arrived in this round.
+    is_heard: bool,
+    /// The rounds in a row with a probe in which none has.
+    silent_rounds: u32,
     is_blocked: bool,
     has_worked: bool,
 }
@@ -126,7 +128,16 @@ impl DirectPath {
     fn new(peer: Peer) -> Self {
         // A path that probably needs a relay gets or keeps one until it has answered.
         let is_blocked = peer.relay.is_some() || peer.nat == Nat::Both;
-        Self { peer, probe: Probe::NotSent, losses: 0, answers_in_a_row: 0, silence: 1, is_blocked, has_worked: false }
+        Self {
+            peer,
+            probe: Probe::NotSent,
+            losses: 0,
+            answers_in_a_row: 0,
+            is_heard: false,
+            silent_rounds: 0,
+            is_blocked,
+            has_worked: false,
+        }
     }
 
     fn needs_every_round(&self) -> bool {
@@ -134,20 +145,28 @@ impl DirectPath {
         self.peer.nat != Nat::Neither || (is_doubtful && !self.peer.is_down)
     }
 
+    /// Two nodes behind different NATs have never had a session.
+    fn needs_new_session(&self) -> bool {
+        self.silent_rounds >= RENEW_AFTER && (self.has_worked || self.peer.nat != Nat::Both)
+    }
+
     fn receive(&mut self, echo: Echo) {
-        self.silence = 0;
+        (self.is_heard, self.silent_rounds) = (true, 0);
         if matches!(echo, Echo::Reply(_)) && self.probe == Probe::Sent {
             self.probe = Probe::Answered;
         }
     }
 
     fn end_round(&mut self) {
+        let is_heard = std::mem::take(&mut self.is_heard);
         match std::mem::replace(&mut self.probe, Probe::NotSent) {
             Probe::NotSent => return,
             Probe::Sent => self.record_loss(),
             Probe::Answered => self.record_answer(),
         }
-        self.silence += 1;
+        if !is_heard {
+            self.silent_rounds = self.silent_rounds.saturating_add(1);
+        }
     }
 
     fn record_loss(&mut self) {
@@ -228,7 +247,7 @@ mod tests {
 
     #[test]
     fn two_nodes_behind_nat_use_a_relay_until_they_have_met() {
-        assert_eq!(run(peer(1, Nat::Both), "x...."), "BBB--");
+        assert_eq!(run(peer(1, Nat::Both), "xxxx...."), "BBBBBB--");
     }
 
     #[test]
