@@ -79,6 +79,8 @@ struct KernelFacts {
     router: bool,
     /// See `Facts::routes_by_source`.
     routes_by_source: bool,
+    /// See `Facts::ipv6_only`.
+    ipv6_only: bool,
     /// See `Facts::tracks_vxlan`; `None`: not read yet.
     tracks_vxlan: Option<bool>,
     /// Paths to other nodes whose MTU is smaller than the underlay's.
@@ -233,6 +235,7 @@ impl Reconciler {
             bridged: self.kernel.bridged,
             router: self.kernel.router,
             routes_by_source: self.kernel.routes_by_source,
+            ipv6_only: self.kernel.ipv6_only,
             tracks_vxlan: self.tracks_vxlan(resync != Resync::None).await,
             limits: paths::limits(&desired, &self.kernel.narrow_paths),
         };

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use skep_net_kernel::link::TABLE_MAIN;
+use skep_net_kernel::link::{Route, RouteType, TABLE_MAIN};
 use skep_net_plan::sysctl::FORWARD_IPV4;
 use skep_net_plan::{
     Family, FrontendKey, NamespaceId, ObservedState, PlannedNamespace, Slots, has_set_ip_forward, slots_of,
@@ -184,6 +184,11 @@ impl Reconciler {
         }
         let rules = node.link.rules().await?;
         self.kernel.routes_by_source = rules.iter().any(|rule| !rule.v6 && rule.source.is_some());
+        let routes = node.link.routes(None).await?;
+        let is_default = |route: &&Route| route.destination.prefix_len() == 0 && route.kind == RouteType::Unicast;
+        let families: BTreeSet<Family> =
+            routes.iter().filter(is_default).map(|route| Family::of(route.destination.addr())).collect();
+        self.kernel.ipv6_only = families == BTreeSet::from([Family::Ip6]);
         self.kernel.router = self.setting(IP_FORWARD).await? != 0;
         Ok(())
     }

@@ -241,6 +241,8 @@ pub struct Facts {
     pub router: bool,
     /// A policy rule of the node selects a routing table by the IPv4 source address.
     pub routes_by_source: bool,
+    /// The node has a default route for IPv6, and none for IPv4.
+    pub ipv6_only: bool,
     /// A firewall of another program would drop VXLAN packets that connection tracking has not seen.
     pub tracks_vxlan: bool,
     /// MTU for containers on networks where the path between two nodes has a smaller MTU than the underlay, by network
@@ -316,6 +318,8 @@ struct Topology {
     router: bool,
     /// See [`Facts::routes_by_source`].
     routes_by_source: bool,
+    /// See [`Facts::ipv6_only`].
+    ipv6_only: bool,
     /// See [`Facts::tracks_vxlan`].
     tracks_vxlan: bool,
     /// See [`Facts::limits`]; includes the limits that other nodes reported.
@@ -373,6 +377,7 @@ impl Topology {
             bridged: facts.bridged,
             router: facts.router,
             routes_by_source: facts.routes_by_source,
+            ipv6_only: facts.ipv6_only,
             tracks_vxlan: facts.tracks_vxlan,
             limits: overlays().filter_map(limit).collect(),
             ingress: ingress.map(|(index, overlay)| (overlay.id.clone(), link(index))).collect(),
@@ -408,10 +413,11 @@ impl Topology {
         self.limits.get(&network.id).map_or(mtu, |limit| mtu.min((*limit).max(least)))
     }
 
-    /// Whether any network of the node has IPv6.
+    /// Whether the node forwards IPv6 for containers: a network has it, or it is their only way out.
     fn has_ipv6(&self) -> bool {
         let overlays = self.networks.values().map(|network| &network.ipv6);
-        overlays.chain(self.bridges.values().map(|network| &network.ipv6)).any(Option::is_some)
+        let mut networks = overlays.chain(self.bridges.values().map(|network| &network.ipv6));
+        networks.any(Option::is_some) || (self.member && self.ipv6_only)
     }
 
     /// IPv6 on the gateway bridge.

@@ -101,8 +101,7 @@ pub(super) fn namespace(
         sources =
             gateway_link(topology, &mut namespace, &dev, (lease, gateway_addresses(topology, sandbox, lease)), &from);
     }
-    let ipv6 = overlays(topology, sandbox).any(|(network, _)| network.ipv6.is_some());
-    tables(&mut namespace, &links, &sources, ipv6);
+    tables(&mut namespace, &links, &sources, has_ipv6_overlay(topology, sandbox));
     if !sandbox.gateway {
         let ingress = overlays(topology, sandbox).filter(|(network, _)| network.ingress);
         ingress.for_each(|(network, at)| route_replies_only(&mut namespace, network, at));
@@ -132,10 +131,13 @@ fn route_replies_only(namespace: &mut NamespaceState, network: &Overlay, at: &At
     }
 }
 
-/// IPv6 on the gateway bridge, if the container has IPv6 on any overlay network.
+pub(super) fn has_ipv6_overlay(topology: &Topology, sandbox: &Sandbox) -> bool {
+    overlays(topology, sandbox).any(|(network, _)| network.ipv6.is_some())
+}
+
+/// IPv6 on the gateway bridge, if the container has IPv6 on an overlay network, or the node has no other way out.
 fn gateway_ipv6(topology: &Topology, sandbox: &Sandbox) -> Option<Ipv6> {
-    let any = overlays(topology, sandbox).any(|(network, _)| network.ipv6.is_some());
-    topology.gateway_ipv6().filter(|_| any)
+    topology.gateway_ipv6().filter(|_| topology.ipv6_only || has_ipv6_overlay(topology, sandbox))
 }
 
 /// The addresses of a container on the gateway bridge.

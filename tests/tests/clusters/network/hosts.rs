@@ -1,5 +1,7 @@
 //! Nodes that are set up like real servers: in a cloud, at several sites, with a DNS stub, a VPN or policy routing.
 
+use std::path::Path;
+
 use anyhow::{Context, Result, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_lab::{Plan, Topology};
@@ -37,16 +39,28 @@ fn networks_work(cluster: &Cluster) -> Result<()> {
         let get = format!("exec {task} /whoami get http://{}/ --timeout 3s", dns_name(cluster, OUTSIDE)?);
         let answer = eventually("an answer from outside", || skep(cluster, &node, &get))?;
         ensure!(answer.contains(&format!("RemoteAddr: {}:", cluster.lab.address(&node)?)), "{answer}");
-        let tracked = sh(cluster, &node, "cat /proc/net/nf_conntrack 2>/dev/null || true")?;
-        ensure!(!tracked.contains("dport=4789 "), "{node} tracks VXLAN packets: {tracked}");
     }
+    outer_packets_fill_no_conntrack_table(cluster)?;
     eventually("a healthy status", || require_healthy(&cluster.lab, "n1"))
+}
+
+/// VXLAN would need an entry for each inner connection. WireGuard has one flow for each peer.
+fn outer_packets_fill_no_conntrack_table(cluster: &Cluster) -> Result<()> {
+    for node in cluster.lab.nodes() {
+        let tracked = sh(cluster, &node, "cat /proc/net/nf_conntrack 2>/dev/null || true")?;
+        let entries = |port: u16| tracked.lines().filter(|line| line.contains(&format!("dport={port} "))).count();
+        ensure!(entries(4789) == 0 && entries(4790) < cluster.lab.size().0, "{node} tracks: {tracked}");
+    }
+    Ok(())
 }
 
 #[test]
 fn networks_work_between_two_providers() -> Result<()> {
     let cluster = cluster("providers", Topology::Sites, 2)?;
     networks_work(&cluster)?;
+    skep(&cluster, "n1", "swarm update --data-path plain")?;
+    all_paths_work(&cluster, &first_addresses(&cluster)?)?;
+    outer_packets_fill_no_conntrack_table(&cluster)?;
     // As with iptables-services, whose rules name a state.
     let rules =
         "type filter hook input priority 0; udp dport 4789 ct state new,established accept; udp dport 4789 drop;";
@@ -116,6 +130,34 @@ fn replies_leave_the_way_the_request_came(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// As on a server that has a private IPv4 network, and no public IPv4 address.
+#[test]
+fn tasks_of_an_ipv6_only_node_reach_what_it_reaches() -> Result<()> {
+    if !Path::new("/proc/net/if_inet6").exists() {
+        println!("UNTESTED: IPv6-only nodes (there is no IPv6)");
+        return Ok(());
+    }
+    let cluster = cluster("ipv6-only", Topology::Lan, 1)?;
+    sh(&cluster, OUTSIDE, "ip address add fd99::9/64 dev eth0 nodad; ip address add fd98::9/128 dev lo")?;
+    sh(&cluster, OUTSIDE, &format!("{} >/dev/null 2>&1 &", artifact("whoami")?.display()))?;
+    sh(
+        &cluster,
+        "n1",
+        "ip address add fd99::1/64 dev eth0 nodad; ip route add default via fd99::9; ip route del default",
+    )?;
+    cluster.load_shell("n1")?;
+    let port = "--publish mode=host,published=8081,target=80";
+    skep(&cluster, "n1", &format!("service create --detach --name app {port} busybox httpd -f -p 0.0.0.0:80"))?;
+    cluster.wait_for_tasks("n1", "app", 1)?;
+    let get = format!("exec {} wget -qO- http://[fd98::9]/", skep(&cluster, "n1", "ps --quiet")?);
+    let answer = eventually("an answer by IPv6", || skep(&cluster, "n1", &get))?;
+    ensure!(answer.contains("RemoteAddr: [fd99::1]:"), "{answer}");
+    // The server listens on IPv4 only.
+    let ask = "curl -s --noproxy '*' --max-time 3 http://[fd99::1]:8081/";
+    eventually("an answer for an IPv6 client", || sh(&cluster, OUTSIDE, ask))?;
+    cluster.down()
+}
+
 #[test]
 fn a_dns_stub_keeps_its_traffic_and_a_task_on_its_overlay_address_is_named() -> Result<()> {
     let cluster = cluster("stub", Topology::Lan, 1)?;
@@ -148,7 +190,9 @@ fn a_dns_stub_keeps_its_traffic_and_a_task_on_its_overlay_address_is_named() -> 
 
 #[test]
 fn a_node_that_no_manager_reaches_does_not_count_as_a_manager() -> Result<()> {
-    let cluster = cluster("home", Topology::Sites, 3)?;
+    let cluster = cluster("no-vote", Topology::Lan, 3)?;
+    let rules = "type filter hook prerouting priority -300; tcp dport 2377 drop;";
+    sh(&cluster, "n3", &format!("nft 'table ip firewall {{ chain provider {{ {rules} }}; }}'"))?;
     skep(&cluster, "n1", "node update --role manager n3")?;
     let found = eventually("a condition", || {
         let mut all = findings(&cluster.lab, "n1")?.into_iter();

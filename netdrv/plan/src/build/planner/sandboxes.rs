@@ -89,7 +89,10 @@ impl State {
     fn forwarding_targets(&self, attached: &AttachedSandbox) -> Vec<IpAddr> {
         if let Some(lease) = attached.gateway_lease() {
             let own = sandbox::gateway_addresses(&self.topology, &attached.sandbox, lease);
-            return own.into_iter().map(|address| address.addr()).collect();
+            // Without IPv6 on its networks, a server may listen on IPv4 only. The port proxy serves its IPv6 clients.
+            let serves_ipv6 = sandbox::has_ipv6_overlay(&self.topology, &attached.sandbox);
+            let addresses = own.into_iter().map(|address| address.addr());
+            return addresses.filter(|address| address.is_ipv4() || serves_ipv6).collect();
         }
         self.addresses_on_bridges(attached, bridge::publishes_at_node)
     }

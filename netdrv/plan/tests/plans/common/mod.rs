@@ -126,6 +126,7 @@ pub fn facts(desired: &Desired, slots: &Slots) -> Facts {
         bridged: false,
         router: false,
         routes_by_source: false,
+        ipv6_only: false,
         tracks_vxlan: false,
         limits: BTreeMap::new(),
     }
