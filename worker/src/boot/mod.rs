@@ -108,12 +108,16 @@ fn assign(worker: &WorkerState, assignments: Assignments) {
 /// Writes the file, unless it has the content `stored`. Returns its content.
 fn store(worker: &WorkerState, path: &Path, keeps_secrets: bool, stored: Option<Vec<u8>>) -> Option<Vec<u8>> {
     let current = Arc::clone(&worker.assigned.borrow());
-    let is_allowed = || worker.assigned.borrow().node().is_some_and(|node| !node.autolock);
-    if is_allowed() {
-        let content = select::to_store(&current, keeps_secrets, |id| worker.statuses.get(id)).encode_to_vec();
+    let autolock = || worker.assigned.borrow().node().map(|node| node.autolock);
+    let wanted = match current.node() {
+        Some(node) if node.autolock => select::to_store_with_autolock(node),
+        Some(_) => Some(select::to_store(&current, keeps_secrets, |id| worker.statuses.get(id))),
+        None => None,
+    };
+    if let Some(content) = wanted.map(|change| change.encode_to_vec()) {
         match if stored.as_ref() == Some(&content) { Ok(()) } else { write(path, &content) } {
-            // The node may have left its swarm meanwhile.
-            Ok(()) if is_allowed() => return Some(content),
+            // Meanwhile, the node may have left its swarm, or autolock may have been turned on.
+            Ok(()) if autolock() == current.node().map(|node| node.autolock) => return Some(content),
             Ok(()) => {}
             Err(error) => {
                 tracing::warn!(%error, file = %path.display(), "after a reboot, tasks will wait for a manager")

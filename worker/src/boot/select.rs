@@ -8,7 +8,10 @@ use std::net::IpAddr;
 
 use skep_proto::id::{NodeId, TaskId};
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{AssignmentChange, MountType, RestartCondition, Task, TaskAssignment, TaskState, TaskStatus};
+use skep_proto::v1::{
+    Assignment, AssignmentChange, MountType, NodeAssignment, RestartCondition, Task, TaskAssignment, TaskState,
+    TaskStatus,
+};
 
 use super::remote_tasks::{RemoteTasks, TaskReadiness};
 use crate::assignments::{Assignments, RESTORED};
@@ -45,6 +48,16 @@ pub(super) fn to_store(
         _ => true,
     });
     change
+}
+
+/// What a manager with autolock stores: only its tunnel, which has no secrets. Without it, a manager behind NAT could
+/// not be part of the first quorum after a reboot. `None`: Raft needs no tunnel.
+pub(super) fn to_store_with_autolock(node: &NodeAssignment) -> Option<AssignmentChange> {
+    let tunnel = node.tunnel.clone().filter(|tunnel| !tunnel.peers.is_empty())?;
+    let NodeAssignment { role, data_path_port, autolock, .. } = *node;
+    let node = NodeAssignment { role, data_path_port, autolock, tunnel: Some(tunnel), ..NodeAssignment::default() };
+    let put = vec![Assignment { kind: Some(Kind::Node(node)) }];
+    Some(AssignmentChange { generation: RESTORED, complete: true, put, ..AssignmentChange::default() })
 }
 
 /// The stored assignments without the tasks that have to wait, and a sentence about everything that waits.
@@ -109,7 +122,8 @@ pub(crate) fn to_confirm(
     assignments.tasks().filter_map(confirm).collect()
 }
 
-/// The assignments of a node that is shut out: its tasks stop, and it serves no client.
+/// The assignments of a node that is shut out: its tasks stop, and it serves no client. It has no peers: on a copy of
+/// a node's disk, each handshake would take the traffic away from the original.
 pub(super) fn to_stop(restored: &Assignments) -> Assignments {
     restored.edited(|kind| match kind {
         Kind::Task(assigned) => {
@@ -120,9 +134,10 @@ pub(super) fn to_stop(restored: &Assignments) -> Assignments {
         }
         Kind::Node(node) => {
             (node.router, node.floating) = (None, None);
+            node.tunnel.iter_mut().for_each(|tunnel| tunnel.peers.clear());
             true
         }
-        Kind::Service(_) | Kind::Endpoint(_) => false,
+        Kind::Service(_) | Kind::Endpoint(_) | Kind::Peer(_) => false,
         _ => true,
     })
 }
