@@ -6,6 +6,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 const FIRST: Ipv4Addr = Ipv4Addr::new(240, 0, 0, 0);
+/// Why a node without a tunnel key can't be in an encrypted swarm.
+pub const NO_ENCRYPTION: &str = "this node can't encrypt its traffic: its kernel has neither WireGuard nor /dev/net/tun. \
+                                 Run `modprobe wireguard` or `modprobe tun`, and restart its daemon";
+
 /// Set in probe addresses, which are the upper half of the range.
 const PROBE_BIT: u32 = 1 << 23;
 

@@ -24,7 +24,7 @@ impl Node {
         self.reachability() == Reachability::BehindNat
     }
 
-    /// Whether it is behind NAT or uses a relay. Such a node has a tunnel to every other node.
+    /// Whether it is behind NAT or uses a relay.
     pub fn is_indirect(&self) -> bool {
         self.is_behind_nat() || !self.relays.is_empty()
     }

@@ -25,9 +25,6 @@ use crate::node_ports::{self, DataPorts, advice_for_manager, is_filtered};
 const DEADLINE: Duration = Duration::from_secs(4);
 /// How long the other nodes may take to answer. The leader chooses a relay after about five seconds.
 const PATHS_DEADLINE: Duration = Duration::from_secs(10);
-/// A node gets its address on the ingress network when it is admitted, which may overlap with its first session. After
-/// this time, the swarm is taken to have no such network.
-const INGRESS_DEADLINE: Duration = Duration::from_millis(200);
 
 /// The warnings for a node that has just become a member. `remote`: the manager that it has asked first.
 pub(crate) async fn warnings(member: &Member, driver: &Driver, remote: Option<String>) -> Vec<String> {
@@ -87,8 +84,9 @@ async fn closed_at_manager(remote: &str, peer: Option<IpAddr>, data: DataPorts, 
 async fn broken_paths(worker: &Worker, driver: &Driver, data: DataPorts) -> Option<String> {
     let has_ingress =
         |assigned: &Assignments| assigned.kinds().any(|kind| matches!(kind, Kind::Network(network) if network.ingress));
-    if !wait_for(worker, INGRESS_DEADLINE, has_ingress).await {
-        return None;
+    if !wait_for(worker, DEADLINE, has_ingress).await {
+        let reason = "this node has no address on an ingress network yet";
+        return Some(format!("the paths to other nodes were not tested: {reason}. On a manager, run: skep node paths"));
     }
     let is_behind_nat = is_behind_nat(worker).await;
     let silent = driver.path_test().wait_for_peers(Instant::now() + PATHS_DEADLINE).await;

@@ -6,9 +6,11 @@ use std::time::SystemTime;
 use futures::future::BoxFuture;
 use skep_api::ApiError;
 use skep_api::backends::{Import, Init, Refused};
+use skep_common::tunnel::NO_ENCRYPTION;
 use skep_manager::ca::{self, RootCa};
 use skep_manager::peer::Peer;
 use skep_proto::id::OwnedNodeId;
+use skep_proto::v1::DataPath;
 use skep_proto::v1::{Action, Annotations, ClusterSpec, Role};
 use tokio::net::TcpListener;
 
@@ -36,6 +38,9 @@ impl Node {
         let listener = member::listen(addresses.listen).await.map_err(internal)?;
         let auto_lock = request.spec.auto_lock;
         let data_path = request.data_path.unwrap_or(self.config.swarm.data_path_mode);
+        if data_path == DataPath::Encrypted && self.host_info.tunnel_key.is_none() {
+            return Err(ApiError::bad_request(format!("{NO_ENCRYPTION}, or use --data-path plain")));
+        }
         let cluster = NewCluster {
             cluster_id: skep_proto::id::new(),
             node_id: skep_proto::id::new().into(),

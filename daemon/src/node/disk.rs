@@ -11,9 +11,10 @@ use crate::data_dir::{ENGINE_ID, swarm_record};
 use crate::identity::{Clock, Identity};
 use skep_api::backends::{SwarmFacts, SwarmState};
 
-/// The settings of encrypted networks; `None` if this node has no TUN devices.
+/// The settings of the tunnel; `None` if this node has neither TUN devices nor the kernel's WireGuard.
 pub(super) fn encryption(config: &Config) -> Result<Option<netdrv::Encryption>> {
-    if std::fs::File::options().read(true).write(true).open("/dev/net/tun").is_err() {
+    let has_tun = std::fs::File::options().read(true).write(true).open("/dev/net/tun").is_ok();
+    if !has_tun && !Path::new("/sys/module/wireguard").exists() {
         return Ok(None);
     }
     let path = config.data_dir.join("tunnel.key");

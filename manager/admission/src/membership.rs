@@ -8,7 +8,7 @@ use skep_common::tunnel::is_tunnel_address;
 use skep_domain::defaults;
 use skep_domain::nodes::{is_silent, node_state};
 use skep_proto::id::NodeId;
-use skep_proto::v1::{Action, Node, NodeChange, NodeState, Reachability, Task, TaskChange, TaskState};
+use skep_proto::v1::{Action, Node, NodeChange, NodeState, Task, TaskChange, TaskState};
 use skep_state::State;
 
 /// Why a new node, which connects from `source`, can't have this data path address. `None`: it can.
@@ -19,12 +19,11 @@ pub fn address_refusal(state: &State, address: IpAddr, source: Option<IpAddr>) -
     let is_source = |other: IpAddr| source.is_some_and(|source| source.to_canonical() == other.to_canonical());
     let is_owner = |node: &&Arc<Node>| {
         node_state(node) != NodeState::Down
-            && !may_share_address(state, node, source)
             && !is_source(address)
             && !node.status().address.parse().is_ok_and(is_source)
     };
     let text = address.to_string();
-    let problem = match state.nodes_at(&text).find(is_owner) {
+    let problem = match address_owners(state, &text).find(is_owner) {
         _ if is_tunnel_address(address) => "240.0.0.0/8 is reserved for the tunnel between nodes".to_owned(),
         Some(owner) => format!("node {} has it", owner.name()),
         None => family_conflict(state, address)?,
@@ -33,16 +32,11 @@ pub fn address_refusal(state: &State, address: IpAddr, source: Option<IpAddr>) -
     Some(Hinted::new(message, "choose another address of this machine with --data-path-addr"))
 }
 
-/// Whether a node that connects from `source` may have the data path address of `owner`, because they are in different
-/// private networks. The leader then finds it behind NAT, and nobody calls it there.
-pub(crate) fn may_share_address(state: &State, owner: &Node, source: Option<IpAddr>) -> bool {
-    let is_private = |address: IpAddr| match address.to_canonical() {
-        IpAddr::V4(address) => address.is_private(),
-        IpAddr::V6(address) => address.is_unique_local(),
-    };
-    let has_private_address = owner.description().data_path_address.parse().is_ok_and(is_private);
-    let comes_from_outside = has_private_address && source.is_some_and(|source| !is_private(source));
-    defaults::is_encrypted(state) && (owner.reachability() != Reachability::Direct || comes_from_outside)
+/// The nodes that a data path address identifies. With the encrypted data path it identifies none: packets go to
+/// tunnel addresses, and nodes in different private networks may have the same one.
+pub fn address_owners<'a>(state: &'a State, address: &str) -> impl Iterator<Item = &'a Arc<Node>> {
+    let is_plain = !defaults::is_encrypted(state);
+    state.nodes_at(address).filter(move |_| is_plain)
 }
 
 /// Explains that a data path address is not of the swarm's family, which is that of the oldest manager.

@@ -117,7 +117,7 @@ pub enum Error {
     /// The leader can't reach a new member at its address.
     #[error(
         "the leader can't reach the new manager at {address} ({reason}); check its --advertise-addr, and that no firewall \
-         blocks the port"
+         blocks the port. If the port must stay closed, join as a worker and promote the node"
     )]
     NotReached {
         /// The new member's Raft id.

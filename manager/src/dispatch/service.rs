@@ -65,6 +65,9 @@ impl dispatcher_server::Dispatcher for DispatcherService {
             // With this code, the node shows the reason to its user.
             return Err(Status::invalid_argument(reason));
         }
+        if cluster.is_encrypted() && description.tunnel_key.is_empty() {
+            return Err(Status::invalid_argument(skep_common::tunnel::NO_ENCRYPTION));
+        }
         let view = this.store.view();
         let known = view.state.node(&peer.node_id);
         let sessions = this.sessions.lock().len();

@@ -101,10 +101,11 @@ async fn test(control: &Control, node: &Node) -> Reachability {
 
 async fn answers_at(control: &Control, node: &Node, address: IpAddr) -> bool {
     let (answer, _) = probe_at(control, address).await;
-    // Its session has proved that the address is its own. Otherwise another machine may have answered.
-    let connects_from_there = node.status().address.parse() == Ok(address);
+    // Otherwise a router or another machine may have answered.
+    let is_own = |text: &String| text.parse() == Ok(address);
+    let has_address = is_own(&node.status().address) && node.description().addresses.iter().any(is_own);
     match answer {
-        PortAnswer::Accepted | PortAnswer::Refused if connects_from_there => true,
+        PortAnswer::Accepted | PortAnswer::Refused if has_address => true,
         PortAnswer::Accepted => {
             let handshake = control.dialer.read_clock(&SocketAddr::new(address, NODE_PORT).to_string(), node.id());
             timeout(HANDSHAKE_TIMEOUT, handshake).await.is_ok_and(|clock| clock.is_some())

@@ -21,7 +21,7 @@ use skep_domain::defaults;
 use skep_domain::round::inputs::Inputs;
 use skep_plan::cluster::clocks::Verdict;
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::{Action, Node, NodeState, PortAnswer, ProbeNodeRequest, Role, action};
+use skep_proto::v1::{Action, Node, NodeState, PortAnswer, ProbeNodeRequest, Reachability, Role, action};
 use skep_proto::v1::{DownCause, peers_client::PeersClient};
 use skep_state::State;
 use tokio::net::TcpStream;
@@ -201,7 +201,9 @@ fn has_successor(state: &State, node: &Node) -> bool {
     let created = |node: &Node| node.meta().created_at();
     let is_ready = |node: &Node| node.status().state() == NodeState::Ready;
     let is_later = |other: &Node| is_ready(other) || created(other) > created(node);
-    state.nodes_at(&node.call_address()).any(|other| other.id != node.id && is_later(other))
+    // With the encrypted data path, any node may report any address.
+    let is_there = |other: &Node| !defaults::is_encrypted(state) || other.reachability() == Reachability::Direct;
+    state.nodes_at(&node.call_address()).any(|other| other.id != node.id && is_later(other) && is_there(other))
 }
 
 /// Probes a node until it is removed, and stores each answer in `control.liveness`.

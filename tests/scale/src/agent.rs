@@ -151,6 +151,8 @@ async fn start(number: u32, options: Arc<Options>, reconnect: watch::Receiver<()
         resources: Some(Resources { nano_cpus: 64 * skep_proto::ONE_CPU, memory_bytes: 256 << 30 }),
         engine_version: skep_daemon::VERSION.into(),
         data_path_address: address(number).to_string(),
+        addresses: vec![address(number).to_string()],
+        tunnel_key: number.to_be_bytes().repeat(8).into(),
         root_ca_pem: identity.root_pem().into(),
         certificate_issuer: Some(identity.issuer.clone()),
         wire_version: skep_proto::formats::WIRE,

@@ -16,7 +16,7 @@ use bollard_stubs::models::SwarmSpec;
 use http::StatusCode;
 use serde_json::Value;
 use skep_admission::validate;
-use skep_model::swarm::{DataPath, InitRequest, JoinRequest, SwarmSettings, UnlockKey};
+use skep_model::swarm::{InitRequest, JoinRequest, SwarmSettings, UnlockKey};
 use skep_proto::v1;
 
 use super::backends::{Addresses, Init, Join, SwarmState};
@@ -136,13 +136,12 @@ pub(crate) async fn settings(swarm: Swarm, JsonBody(body): JsonBody<SwarmSetting
     if let Some(timeout_ns) = body.disconnected_timeout {
         spec.set_disconnected_timeout(Duration::from_nanos(timeout_ns));
     }
-    if let Some(data_path) = body.data_path {
-        spec.set_data_path(convert::cluster::data_path_in(data_path));
+    let mut warning = None;
+    if let Some(data_path) = body.data_path.map(convert::cluster::data_path_in) {
+        spec.set_data_path(data_path);
+        let warnings = validate::data_path_warnings(&swarm.list_nodes().await?, data_path);
+        warning = (!warnings.is_empty()).then(|| warnings.join("; "));
     }
-    let warning = match body.data_path {
-        Some(DataPath::Plain) => validate::plain_data_path_warning(&swarm.list_nodes().await?),
-        Some(DataPath::Encrypted) | None => None,
-    };
     let version = cluster.meta.as_ref().map_or(0, v1::Meta::client_version);
     let request = v1::UpdateClusterRequest { version, spec: Some(spec), ..Default::default() };
     swarm.control().await?.update_cluster(swarm.call(request)).await?;

@@ -14,7 +14,7 @@ use skep_common::tunnel::is_tunnel_address;
 use skep_proto::v1::{Node, NodeDescription, NodeState, Platform, Resources, Role, ServicePermissions, SessionRequest};
 
 use super::checked::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, Reporter, Untrusted, at_most, optional_id};
-use crate::membership::may_share_address;
+use crate::membership::address_owners;
 
 /// Size limit of a description in bytes.
 const MAX_BYTES: usize = 64 << 10;
@@ -100,12 +100,10 @@ impl Untrusted for SessionRequest {
             return Err(Error::Invalid("tunnel key"));
         }
         // Tunnels find a peer by its key, so a copy of the key would take over the traffic of its owner.
-        if !tunnel_key.is_empty()
-            && tunnel_key != node.description().tunnel_key
-            && let Some(owner) = claimant.rival(source.state.nodes_with_tunnel_key(&tunnel_key))
-        {
-            notes
-                .push(format!("it can't use encrypted networks: its file tunnel.key is a copy from node {}", owner.id));
+        let is_new_key = !tunnel_key.is_empty() && tunnel_key != node.description().tunnel_key;
+        let owner = is_new_key.then(|| source.state.nodes_with_tunnel_key(&tunnel_key).next().cloned()).flatten();
+        if let Some(owner) = owner {
+            notes.push(format!("it can't use encrypted networks: it has the tunnel key of node {}", owner.id));
             tunnel_key.clear();
         }
         let word = |reported: &str| text::line(reported, MAX_WORD_CHARS);
@@ -193,8 +191,8 @@ impl Claimant<'_> {
         known
     }
 
-    /// Other nodes send the traffic for the node's containers to this address, and choose the key for it by the
-    /// address.
+    /// With the plain data path, other nodes send the traffic for the node's containers to this address, and choose the
+    /// key for it by the address.
     fn address(&self, reported: &str) -> Result<IpAddr, Error> {
         let invalid = || Error::Invalid("data path address");
         let address: IpAddr = reported.parse().map_err(|_| invalid())?;
@@ -211,8 +209,7 @@ impl Claimant<'_> {
         if is_proven || self.is_manager() || has_it(self.node.description()) {
             return Ok(address);
         }
-        let (state, source) = (self.source.state, self.source.address);
-        match self.rival(state.nodes_at(reported).filter(|owner| !may_share_address(state, owner, source))) {
+        match self.rival(address_owners(self.source.state, reported)) {
             Some(owner) => Err(Error::AddressInUse { address, owner: owner.id().to_owned() }),
             None if canonical.is_loopback() => Err(invalid()),
             None => Ok(address),

@@ -75,23 +75,23 @@ fn a_node_can_not_take_the_name_of_another_one() {
 }
 
 #[test]
-fn only_its_machine_gets_the_address_and_key_of_a_node() {
-    for (n, from, owner, has_address, has_key) in [
-        (1, 1, 2, false, false),
-        (1, 1, 3, false, false),
-        (4, 4, 2, false, false),
+fn only_its_machine_gets_the_address_of_a_node_and_nobody_its_key() {
+    for (n, from, owner, has_address) in [
+        (1, 1, 2, false),
+        (1, 1, 3, false),
+        (4, 4, 2, false),
         // Both are behind the same NAT, or the other one has just gone off.
-        (1, 2, 2, true, false),
+        (1, 2, 2, true),
         // The machine has got the address of one that is off.
-        (1, 3, 3, true, true),
+        (1, 3, 3, true),
         // The machine has joined again.
-        (4, 2, 2, true, true),
-        (4, 4, 3, true, true),
+        (4, 2, 2, true),
+        (4, 4, 3, true),
     ] {
         let NodeDescription { data_path_address, tunnel_key, .. } = described(owner);
         let address = register(n, from, NodeDescription { data_path_address, ..described(n) });
         let key = register(n, from, NodeDescription { tunnel_key, ..described(n) }).unwrap().tunnel_key;
-        assert_eq!((address.is_ok(), !key.is_empty()), (has_address, has_key), "{n} from {from} as {owner}");
+        assert_eq!((address.is_ok(), !key.is_empty()), (has_address, false), "{n} from {from} as {owner}");
     }
 }
 

@@ -28,24 +28,29 @@ pub fn data_path<'a>(
     refusal.map_or(Ok(()), |refusal| Err(invalid("DataPath", refusal)))
 }
 
-/// The warning for a plain data path between nodes with public addresses. `None`: all addresses are private.
-pub fn plain_data_path_warning(nodes: &[Node]) -> Option<String> {
+/// The warnings for a switch to a data path.
+pub fn data_path_warnings(nodes: &[Node], wanted: DataPath) -> Vec<String> {
     let nodes: Vec<&Node> = nodes.iter().collect();
-    let public = matching(&nodes, |node| node.description().data_path_address.parse().is_ok_and(is_public))?;
+    let is_absent = |node: &Node| matches!(node.status().state(), NodeState::Disconnected | NodeState::Down);
+    let absent = matching(&nodes, is_absent)
+        .map(|absent| format!("these nodes are not connected, and keep the former data path until they are: {absent}"));
+    absent.into_iter().chain(public_addresses(&nodes).filter(|_| wanted == DataPath::Plain)).collect()
+}
+
+fn public_addresses(nodes: &[&Node]) -> Option<String> {
+    let public = matching(nodes, |node| node.description().data_path_address.parse().is_ok_and(is_public))?;
     Some(format!(
         "traffic between nodes is not encrypted, and these nodes have public addresses: {public}. Others on the way \
          can read and inject packets; to prevent that, run: skep swarm update --data-path encrypted"
     ))
 }
 
+/// Relays are no reason: they may only be needed because a firewall lacks the port of the tunnel.
 fn refuse_plain(nodes: &[&Node]) -> Option<Hinted> {
     let refusal = |cause: String, hint| Some(Hinted::new(format!("the data path stays encrypted: {cause}"), hint));
     if let Some(found) = matching(nodes, Node::is_behind_nat) {
         let hint = "remove these nodes, or let the managers reach their port 7946/tcp";
         return refusal(format!("nodes are behind NAT or a firewall ({found})"), hint);
-    }
-    if let Some(found) = matching(nodes, |node| !node.relays.is_empty()) {
-        return refusal(format!("nodes use a relay ({found})"), "see what blocks their paths: skep node paths");
     }
     let found = matching(nodes, has_manager_in_tunnel)?;
     refusal(format!("managers are reached through the tunnel ({found})"), "demote them first")
@@ -107,7 +112,7 @@ mod tests {
         for (wanted, node, expected) in [
             (Plain, node(|_, _| ()), None),
             (Plain, node(|node, _| node.set_reachability(Reachability::BehindNat)), Some("firewall (n1)")),
-            (Plain, node(|node, _| node.relays = [("n2".into(), "n3".into())].into()), Some("relay (n1)")),
+            (Plain, node(|node, _| node.relays = [("n2".into(), "n3".into())].into()), None),
             (Plain, Node { manager, ..node(|_, _| ()) }, Some("tunnel (n1)")),
             (Encrypted, node(|_, _| ()), None),
             (Encrypted, Node { expected: true, ..Node::default() }, None),
@@ -125,9 +130,12 @@ mod tests {
     }
 
     #[test]
-    fn only_public_addresses_cause_a_warning() {
-        assert_eq!(plain_data_path_warning(&[node(|_, _| ())]), None);
-        let public = node(|_, description| description.data_path_address = "203.0.113.5".to_owned());
-        assert!(plain_data_path_warning(&[public]).is_some_and(|warning| warning.contains("addresses: n1.")));
+    fn public_addresses_and_absent_nodes_cause_a_warning() {
+        assert!(data_path_warnings(&[node(|_, _| ())], Plain).is_empty());
+        let public = [node(|_, description| description.data_path_address = "203.0.113.5".to_owned())];
+        assert!(data_path_warnings(&public, Plain).concat().contains("addresses: n1."));
+        assert!(data_path_warnings(&public, Encrypted).is_empty());
+        let down = node(|node, _| node.status.get_or_insert_default().set_state(NodeState::Down));
+        assert!(data_path_warnings(&[down], Encrypted).concat().contains("until they are: n1"));
     }
 }

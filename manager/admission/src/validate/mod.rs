@@ -41,7 +41,7 @@ use skep_state::{State, UsePeriod};
 
 use crate::access::squatting;
 pub use addresses::check_added_networks;
-pub use data_path::{data_path, plain_data_path_warning};
+pub use data_path::{data_path, data_path_warnings};
 pub use error::Error;
 use error::invalid;
 use fields::{MAX_DURATION, MAX_NAME, annotations, check_name};
@@ -81,12 +81,17 @@ pub fn node(state: &State, node: &Node, mut spec: NodeSpec) -> Result<NodeSpec, 
         spec.drain_start_first = false;
     }
     let manager = |node: &Node| node.spec().role() == Role::Manager;
-    let others = state.nodes().filter(|other| other.id != node.id && manager(other)).count();
-    if manager(node) && spec.role() == Role::Worker && others == 0 {
-        return Err(invalid(
-            "Role",
-            Hinted::new("attempting to demote the last manager of the swarm", "promote another node first"),
-        ));
+    if manager(node) && spec.role() == Role::Worker {
+        let others: Vec<_> = state.nodes().filter(|other| other.id != node.id && manager(other)).collect();
+        let refuse = |message: &str, hint: &str| Err(invalid("Role", Hinted::new(message, hint)));
+        if others.is_empty() {
+            return refuse("attempting to demote the last manager of the swarm", "promote another node first");
+        }
+        if !node.is_behind_nat() && others.iter().all(|other| other.is_behind_nat()) {
+            let message =
+                "attempting to demote the last manager that is not behind NAT; nodes could not reach the others";
+            return refuse(message, "promote a node that is not behind NAT first");
+        }
     }
     Ok(spec)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use jiff::{SignedDuration, Timestamp};
-use skep_admission::membership::family_conflict;
+use skep_admission::membership::{address_owners, family_conflict};
 use skep_common::phrases::NodeProblem;
 use skep_domain::allocate::uses_ingress;
 use skep_domain::defaults;
@@ -256,7 +256,7 @@ fn unusable_address(state: &State, node: &Node) -> Option<Finding> {
     // A node that connects from its address owns it.
     let is_rival =
         |other: &&Arc<Node>| other.id != node.id && absence(state, other).is_none() && node.status().address != *text;
-    let problem = match state.nodes_at(text).find(is_rival) {
+    let problem = match address_owners(state, text).find(is_rival) {
         Some(other) => format!("node {} uses the same address", other.name()),
         None => family_conflict(state, address)?,
     };

@@ -48,7 +48,7 @@ pub(super) fn derive(state: &State, observed: &Observations, nodes: &NodeCauses,
     let conflict =
         conflict.map(|Hinted { message, hint }| finding(ConditionKind::TwoSwarms, message).critical().hint(hint));
     let consensus = match &observed.consensus {
-        Consensus::Healthy => fragile_quorum(state, observed, nodes),
+        Consensus::Healthy => fragile_quorum(state, observed, nodes).or_else(|| only_reachable_manager(state)),
         Consensus::Unconfirmed(reason) => Some(no_leader(state, observed, reason)),
         Consensus::Stalled { is_disk_full } => Some(stalled(*is_disk_full)),
     };
@@ -128,6 +128,15 @@ fn fragile_quorum(state: &State, observed: &Observations, nodes: &NodeCauses) ->
     let since = (first.status().state() != NodeState::Ready).then(|| first.status().since());
     let found = finding(ConditionKind::FragileQuorum, message).since(since.unwrap_or_default()).hint(hint);
     Some(found.caused_by(nodes.harm(first.id())))
+}
+
+/// Finds that the other managers can't replace one, because nodes don't reach them behind NAT.
+fn only_reachable_manager(state: &State) -> Option<Finding> {
+    let (behind_nat, reachable): (Vec<&Arc<Node>>, Vec<&Arc<Node>>) =
+        state.managers().partition(|node| node.is_behind_nat());
+    let ([only], [_, ..]) = (&reachable[..], &behind_nat[..]) else { return None };
+    let message = format!("quorum at risk: the swarm needs {}, because the other managers are behind NAT", only.name());
+    Some(finding(ConditionKind::FragileQuorum, message).hint("promote a node that is not behind NAT"))
 }
 
 fn rotation(state: &State, observed: &Observations, nodes: &NodeCauses) -> Option<Finding> {

@@ -142,7 +142,7 @@ impl Delta {
 
 /// Whether a node has changed that is, or was, a peer of all others in the tunnel.
 fn changes_peer_of_all((old, new): &Pair<Node>) -> bool {
-    let shown = |node: &Option<Arc<Node>>| node.as_deref().filter(|node| node.is_indirect()).map(tunnel::peer);
+    let shown = |node: &Option<Arc<Node>>| node.as_deref().filter(|node| node.is_behind_nat()).map(tunnel::peer);
     shown(old) != shown(new)
 }
 
@@ -234,8 +234,9 @@ impl Changes<'_> {
             self.node(old.as_deref(), new.as_deref());
             self.nodes.extend(old.iter().chain(new).map(|node| node.id().to_owned()));
         }
-        if !difference.nodes.is_empty() {
-            self.nodes.extend(self.new.indirect_nodes().map(|node| node.id().to_owned()));
+        // These have other nodes as additional peers in the tunnel.
+        if !difference.nodes.is_empty() && self.old.indirect_nodes().chain(self.new.indirect_nodes()).next().is_some() {
+            self.nodes.extend(self.new.indirect_nodes().chain(self.new.managers()).map(|node| node.id().to_owned()));
         }
         if defaults::is_encrypted(self.old) != defaults::is_encrypted(self.new) {
             self.new.nodes().for_each(|node| self.node(self.old.node(node.id()).as_deref(), Some(node)));

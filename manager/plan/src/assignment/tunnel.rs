@@ -1,7 +1,8 @@
 //! What a node needs for the encrypted data path, besides the nodes on its networks.
 //!
-//! A node that is behind NAT or uses a relay has a tunnel to every other node: any of them may call it, or relay for
-//! it. All other pairs are peers only if they share a network, so a large cluster without NAT has no additional cost.
+//! A node behind NAT has a tunnel to every other node, because any of them may call it. A relay has one to the nodes
+//! for which it relays. All other pairs are peers only if they share a network, so a large cluster without NAT has no
+//! additional cost.
 
 use skep_domain::defaults;
 use skep_domain::nodes::is_unreachable;
@@ -13,16 +14,24 @@ pub(super) fn assignment(state: &State, node: &Node) -> Option<TunnelAssignment>
     if !defaults::is_encrypted(state) {
         return None;
     }
-    let peers = match node.is_indirect() {
-        true => state.nodes().map(|other| peer(other)).collect(),
-        false => state.indirect_nodes().map(|other| peer(other)).collect(),
-    };
     Some(TunnelAssignment {
         address: address(node),
         reachability: node.reachability,
-        peers,
+        peers: additional_peers(state, node),
         relays: node.relays.clone(),
     })
+}
+
+fn additional_peers(state: &State, node: &Node) -> Vec<TunnelPeer> {
+    if node.is_behind_nat() {
+        return state.nodes().map(|other| peer(other)).collect();
+    }
+    let uses_relay = |user: &Node, relay: &Node| user.relays.values().any(|id| *id == relay.id);
+    let is_manager = node.manager.is_some();
+    let callers =
+        state.indirect_nodes().filter(|other| other.is_behind_nat() || (is_manager && uses_relay(other, node)));
+    let relays = state.managers().filter(|manager| !manager.is_behind_nat() && uses_relay(node, manager));
+    callers.chain(relays).map(|other| peer(other)).collect()
 }
 
 pub(super) fn peer(node: &Node) -> TunnelPeer {

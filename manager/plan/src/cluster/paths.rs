@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_domain::defaults;
-use skep_domain::nodes::is_unreachable;
+use skep_domain::nodes::{is_silent, is_unreachable};
 use skep_domain::round::dirty::since;
 use skep_domain::round::draft::Draft;
 use skep_proto::formats;
@@ -83,30 +83,38 @@ fn wanted_relays(state: &State) -> Relays<'_> {
     if !defaults::is_encrypted(state) {
         return relays;
     }
-    for facts in state.all_node_facts() {
-        for peer_id in &facts.blocked_node_ids {
-            let Some(relay) = relay_for(state, &facts.id, peer_id) else { continue };
-            relays.entry(&facts.id).or_default().insert(peer_id.clone(), relay.clone());
-            relays.entry(peer_id).or_default().insert(facts.id.clone(), relay);
-        }
+    let reported = state.all_node_facts().flat_map(|facts| facts.blocked_node_ids.iter().map(|peer| (&facts.id, peer)));
+    let stored = state.indirect_nodes().flat_map(|node| node.relays.keys().map(|peer| (&node.id, peer)));
+    let pairs: BTreeSet<_> = reported.chain(stored).map(|(one, other)| (one.min(other), one.max(other))).collect();
+    for (first_id, second_id) in pairs {
+        let Some(relay) = relay_for(state, first_id, second_id) else { continue };
+        relays.entry(first_id).or_default().insert(second_id.clone(), relay.clone());
+        relays.entry(second_id).or_default().insert(first_id.clone(), relay);
     }
     relays
 }
 
-/// The manager that relays between two nodes. The result does not depend on their order.
+/// The manager that relays between two nodes.
 ///
 /// The current relay stays while it works, and also while no other one would: it may only be restarting.
 fn relay_for(state: &State, first_id: &str, second_id: &str) -> Option<String> {
     let up = |id: &str| state.node(NodeId::new(id)).filter(|node| !is_unreachable(node));
-    let (first, second) = (up(first_id.min(second_id))?, up(first_id.max(second_id))?);
+    let (first, second) = (up(first_id)?, up(second_id)?);
+    let current = state.managers().find(|manager| first.relays.get(&second.id) == Some(&manager.id));
+    // A node without a session would not learn of a change, and the other one alone must not switch.
+    if is_silent(&first) || is_silent(&second) {
+        return current.map(|manager| manager.id.clone());
+    }
+    if !is_blocked(state, &first, &second) {
+        return None;
+    }
     let works = |manager: &Node| {
         let reaches = |end: &Node| end.id != manager.id && !is_blocked(state, manager, end);
         !is_unreachable(manager) && reaches(&first) && reaches(&second)
     };
-    let current = state.managers().find(|manager| first.relays.get(&second.id) == Some(&manager.id));
     let mut candidates: Vec<_> = state.managers().filter(|manager| works(manager)).collect();
-    // A manager behind NAT usually has little bandwidth.
-    candidates.sort_by_key(|manager| manager.is_behind_nat());
+    // A manager behind NAT usually has little bandwidth, and one without a session does not get new peers.
+    candidates.sort_by_key(|manager| (is_silent(manager), manager.is_behind_nat()));
     let chosen = current.filter(|manager| works(manager)).or(candidates.first().copied()).or(current);
     chosen.map(|manager| manager.id.clone())
 }
@@ -181,6 +189,17 @@ mod tests {
         let status = Some(NodeStatus { state: NodeState::Down.into(), ..NodeStatus::default() });
         apply(&mut state, vec![Action::new(NodeChange { id: "b".into(), status, ..NodeChange::default() })]);
         assert_eq!(relay_after_report(&mut state, &["b"]), None);
+    }
+
+    #[test]
+    fn the_path_to_a_node_without_a_session_does_not_change() {
+        for (before, after, expected) in [(&["b"][..], &[][..], Some("m1")), (&[], &["b"], None)] {
+            let mut state = cluster();
+            relay_after_report(&mut state, before);
+            let status = Some(NodeStatus { state: NodeState::Disconnected.into(), ..NodeStatus::default() });
+            apply(&mut state, vec![Action::new(NodeChange { id: "b".into(), status, ..NodeChange::default() })]);
+            assert_eq!(relay_after_report(&mut state, after).as_deref(), expected);
+        }
     }
 
     #[test]

@@ -281,7 +281,7 @@ fn faults_of_the_swarm_do_not_block_other_containers() -> Result<()> {
     let network = Namespace::open(Path::new(&format!("/proc/{}/ns/net", cluster.lab.init("n1")?.pid)))?;
     let vxlan_port = network.udp_socket((Ipv4Addr::UNSPECIFIED, 4789).into())?;
     let tunnel_port = network.udp_socket((Ipv4Addr::UNSPECIFIED, 4790).into())?;
-    skep(&cluster, "n1", "swarm init --autolock --advertise-addr 203.0.113.1")?;
+    skep(&cluster, "n1", "swarm init --autolock --data-path plain --advertise-addr 203.0.113.1")?;
     deploy(&cluster)?;
     let warnings = "info --format {{.Warnings}}";
     wait_for(&cluster, "n1", warnings, "UDP port 4790")?;

@@ -10,6 +10,8 @@ use skep_lab::Stage;
 use skep_lab::layout::OUTSIDE;
 use skep_tests::{Cluster, docker, eventually};
 
+use super::nat::encryption::vxlan_packet;
+
 /// The timeout of a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -291,20 +293,6 @@ fn fixed_address_and_callers_work(cluster: &Cluster) -> Result<()> {
     eventually("the network is free", || on("n1", &["network", "rm", "fixed"]).map(drop))
 }
 
-/// A VXLAN packet with a UDP datagram between two containers, to a port without a listener.
-fn vxlan_packet(vni: u32, from: Ipv4Addr, to: Ipv4Addr) -> Vec<u8> {
-    let mac = |address: Ipv4Addr| [&[0x02, 0x42], &address.octets()[..]].concat();
-    let mut header =
-        [&[0x45, 0], &28_u16.to_be_bytes()[..], &[0, 0, 0, 0, 64, 17, 0, 0], &from.octets(), &to.octets()].concat();
-    let words = header.chunks(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])));
-    let sum: u32 = words.sum();
-    let sum = !u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap();
-    header[10..12].copy_from_slice(&sum.to_be_bytes());
-    let datagram = [&9002_u16.to_be_bytes()[..], &9002_u16.to_be_bytes(), &[0, 8, 0, 0]].concat();
-    let vxlan = [&[8, 0, 0, 0][..], &(vni << 8).to_be_bytes()].concat();
-    [vxlan, mac(to), mac(from), vec![8, 0], header, datagram].concat()
-}
-
 #[test]
 fn encrypted_networks_neither_send_nor_accept_unencrypted_packets() -> Result<()> {
     let missing = |program: &str| Command::new(program).arg("--version").output().is_err();
@@ -314,6 +302,7 @@ fn encrypted_networks_neither_send_nor_accept_unencrypted_packets() -> Result<()
     }
     let cluster = Cluster::staged("encrypted", 2, 1, Stage::Swarm)?;
     let lab = &cluster.lab;
+    cluster.skep("n1", &["swarm", "update", "--data-path", "plain"])?;
     let on = |node: &str, args: &[&str]| docker(lab, node, None, args);
     let shell = |node: &str, container: &str, line: &str| on(node, &["exec", container, "sh", "-c", line]);
     ["n1", "n2"].iter().try_for_each(|node| cluster.load_shell(node))?;
@@ -331,7 +320,7 @@ fn encrypted_networks_neither_send_nor_accept_unencrypted_packets() -> Result<()
         let vni = r#"{{index .Options "com.docker.network.driver.overlay.vxlanid_list"}}"#;
         let vni: u32 = on("n1", &["network", "inspect", "-f", vni, network])?.trim().parse()?;
         let packet = files.path().join(network);
-        std::fs::write(&packet, vxlan_packet(vni, Ipv4Addr::from(to.to_bits() + 100), to))?;
+        std::fs::write(&packet, vxlan_packet(vni, to))?;
         Ok(format!("cat {} > /dev/udp/{}/4789", packet.display(), lab.address("n1")?))
     };
     // The kernel counts datagrams for unused ports.

@@ -26,7 +26,7 @@ fn balancers_and_routers_skip_the_tasks_that_they_do_not_reach() -> Result<()> {
     let create =
         format!("skep service create --name web --mode global --update-monitor 10s -p 8080:80 {labels} whoami");
     let printed = sh(&cluster, "n1", &format!("{create} 2>&1"))?;
-    ensure!(printed.contains("WARNING") && printed.contains("4789/udp"), "{printed}");
+    ensure!(printed.contains("WARNING") && printed.contains("4790/udp"), "{printed}");
     let through_mesh = |node| Ok(lab.ask(OUTSIDE, cluster.published_address(node)?, REQUEST_TIMEOUT / 3)?.hostname);
     let through_router = |node| {
         // Shorter than the time after which a router tries another task.

@@ -7,15 +7,19 @@ mod fixtures;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use fixtures::Stepper;
 use fixtures::random::{NODES, op, run};
 use proptest::prelude::*;
 use skep_net_plan::{Ipv4Net, Underlay};
 use skep_plan::assignment::{Delta, NodeAssignments, encoded_network};
+use skep_proto::formats;
 use skep_proto::id::{Id, NetworkId, NodeId};
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{Action, AssignmentChange, PublishMode, StackGrants, Task, TaskAssignment};
+use skep_proto::v1::{
+    Action, AssignmentChange, DataPath, NodeChange, PublishMode, Reachability, StackGrants, Task, TaskAssignment,
+};
 use skep_sim::ImageFault;
 use skep_state::State;
 use skep_worker::assignments::Assignments;
@@ -93,6 +97,26 @@ fn confine(world: &mut Stepper, restricted: bool) {
     world.must(vec![Action::put(StackGrants { id: "shop".into(), meta, restricted, ..StackGrants::default() })]);
 }
 
+/// Switches to the encrypted data path, and then changes who is behind NAT and which paths are blocked.
+fn change_paths(world: &mut Stepper, step: usize) {
+    let ids: Vec<String> = world.state.nodes().map(|node| node.id.clone()).collect();
+    let [one, other] = [step, step / 3].map(|index| ids[index % ids.len()].clone());
+    if step == 5 {
+        world.change_cluster(|cluster| {
+            cluster.wire_version = formats::WIRE;
+            cluster.spec.get_or_insert_default().set_data_path(DataPath::Encrypted);
+        });
+    } else if step % 4 == 0 {
+        let reachability = if step % 12 == 0 { Reachability::BehindNat } else { Reachability::Direct };
+        let change = NodeChange { id: other, reachability: Some(reachability.into()), ..NodeChange::default() };
+        world.must(vec![Action::new(change)]);
+    } else if one != other {
+        let mut facts = world.state.node_facts(Id::new(&one)).map(Arc::unwrap_or_clone).unwrap_or_default();
+        (facts.id, facts.blocked_node_ids) = (one, vec![other]);
+        world.must(vec![Action::put(facts)]);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, max_shrink_iters: 400, ..ProptestConfig::default() })]
 
@@ -116,6 +140,7 @@ proptest! {
             if step % 10 == 3 {
                 confine(&mut world, step != 23);
             }
+            change_paths(&mut world, step);
             run(&mut world, op);
             sessions.follow(&world);
         }

@@ -115,7 +115,7 @@ fn tunnel_address(cluster: &Cluster, node: &str) -> Result<Ipv4Addr> {
 }
 
 /// A VXLAN packet with an empty UDP datagram to a task, from an unused address of its network.
-fn vxlan_packet(vni: u32, to: Ipv4Addr) -> Vec<u8> {
+pub(in crate::network) fn vxlan_packet(vni: u32, to: Ipv4Addr) -> Vec<u8> {
     let from = Ipv4Addr::from(to.to_bits() + 100);
     let mac = |address: Ipv4Addr| [&[0x02, 0x42], &address.octets()[..]].concat();
     let mut ip = [&[0x45, 0, 0, 28, 0, 0, 0, 0, 64, 17, 0, 0][..], &from.octets(), &to.octets()].concat();

@@ -109,6 +109,7 @@ fn a_lossy_path_is_left_once_and_used_again_when_it_is_repaired() -> Result<()> 
 fn a_path_of_1280_bytes_without_icmp_carries_100_megabytes() -> Result<()> {
     let cluster = Cluster::planned(plan("small-mtu", 5, 1))?;
     cluster.lab.limit_mtu("n3", 1280)?;
+    // n3 gets the image through the tunnel.
     deploy(&cluster)?;
     networks_work(&cluster)?;
     wait_for_path(&cluster, "n1", PAIRS[0], &Path::Direct)?;
@@ -157,7 +158,16 @@ fn a_copy_of_a_disk_in_another_home_is_refused_and_takes_no_traffic() -> Result<
         ensure!(state.starts_with("error:node n3 already runs"), "{state}");
         Ok(())
     })?;
+    // Some seconds later, it loads its stored assignments.
+    eventually("the end of its boot", || {
+        let log = std::fs::read_to_string(lab.log("n5"))?;
+        ensure!(log.contains("its stored tasks may not run"), "{log}");
+        sh(&cluster, "n5", "pgrep -f '^skep tunnel'")
+    })?;
     connections.resume("the boot of a copy")?;
+    for node in ["n1", "n2", "n4"] {
+        request(&cluster, node, "n3", "original")?;
+    }
     drop(connections);
     let taken = capture.finish()?.len();
     ensure!(taken == 0, "{taken} packets for n3 went to its copy");
