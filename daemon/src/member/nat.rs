@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use super::Member;
 use super::manager::{ManagerStart, STOPPED, start_manager};
+use crate::addresses;
 use crate::data_dir::swarm_record::SwarmRecord;
 use crate::identity::{Dialer, Holder};
 
@@ -21,11 +22,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the leader may take to test whether it reaches this node.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether a manager sees another address than this node's. Then the node may be behind NAT.
+/// Whether a manager sees an address that this machine does not have. Then the node may be behind NAT.
 pub(super) async fn is_translated(identity: &Holder, membership: &SwarmRecord) -> bool {
     for manager in &membership.managers {
         if let Ok(Some(source)) = timeout(ANSWER_TIMEOUT, source_seen_by(identity, manager)).await {
-            return source != membership.addresses.advertise.ip();
+            return !addresses::interfaces().into_iter().flatten().any(|interface| interface.address == source);
         }
     }
     false

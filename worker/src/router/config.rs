@@ -90,7 +90,8 @@ fn avoided_tasks<'a>(
         Kind::Endpoint(endpoint) if ready_at(endpoint, ingress).is_some() => Some(endpoint),
         _ => None,
     });
-    let encrypted = is_encrypted(&ingress.driver_options);
+    let has_tunnel = assignments.node().is_some_and(|node| node.tunnel.is_some());
+    let encrypted = has_tunnel || is_encrypted(&ingress.driver_options);
     let (unreachable, reachable): (Vec<_>, Vec<_>) =
         ready.partition(|endpoint| silent.contains(&endpoint.node_id, encrypted));
     let regular = reachable.into_iter().filter(|endpoint| traffic_state(endpoint).is_none());

@@ -157,8 +157,6 @@ pub(crate) fn one_home_uses_its_lan(cluster: &Cluster, wait: &Wait) -> Result<()
     })
 }
 
-/// The new network has the subnet of n1's provider, so a tunnel that used the routes of networks would run inside
-/// itself.
 fn a_deployment_keeps_the_learned_endpoints(cluster: &Cluster) -> Result<()> {
     let connections = Connections::open(cluster, &[["n1", "n3"], ["n2", "n5"], ["n3", "n5"]])?;
     let public: [Ipv4Addr; 2] = [cluster.lab.address("n1")?.parse()?, cluster.lab.address("n2")?.parse()?];
@@ -168,16 +166,19 @@ fn a_deployment_keeps_the_learned_endpoints(cluster: &Cluster) -> Result<()> {
         packet.ttl == INITIAL_TTL && public.contains(packet.source.ip()) && is_to_home
     };
     let capture = cluster.lab.capture(is_misdirected)?;
-    skep(cluster, "n1", "network create --driver overlay --subnet 203.0.113.0/24 overlapping")?;
-    skep(cluster, "n1", "service create --detach --mode global --name overlapping --network overlapping whoami")?;
-    cluster.wait_for_tasks("n1", "overlapping", cluster.lab.size().0)?;
+    // With the public addresses of the homes in a network, a tunnel could run inside itself.
+    let refused = skep(cluster, "n1", "network create --driver overlay --subnet 192.0.2.0/27 added").err();
+    ensure!(refused.is_some_and(|error| format!("{error:#}").contains("would cut that node off")));
+    skep(cluster, "n1", "network create --driver overlay added")?;
+    skep(cluster, "n1", "service create --detach --mode global --name added --network added whoami")?;
+    cluster.wait_for_tasks("n1", "added", cluster.lab.size().0)?;
     let get = format!(
         "exec {} /whoami get http://{}/ --timeout 3s",
-        container(cluster, "n3", "overlapping")?,
-        task_address(cluster, "n5", "overlapping")?
+        container(cluster, "n3", "added")?,
+        task_address(cluster, "n5", "added")?
     );
     eventually("an answer on the new network", || skep(cluster, "n3", &get))?;
-    skep(cluster, "n1", "service rm overlapping")?;
+    skep(cluster, "n1", "service rm added")?;
     connections.resume("a deployment")?;
     let misdirected = capture.finish()?;
     ensure!(misdirected.is_empty(), "a public node sent to a private address: {:?}", misdirected.first());

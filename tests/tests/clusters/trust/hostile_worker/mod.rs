@@ -45,6 +45,8 @@ struct Scene {
     own: Ids,
     /// The id of a container that a user created on n2.
     mine: String,
+    /// The public key of n3, whose tunnel continues without its daemon.
+    tunnel_key: [u8; 32],
 }
 
 /// Runs `skep` on the manager. Returns whether it succeeded, and all that it printed. Fails if a terminal would execute
@@ -82,7 +84,9 @@ impl Scene {
         };
         let (db, own) = (service("db", "n2", 8080)?, service("own", "n3", 8081)?);
         let mine = cluster.skep("n2", &["run", "--detach", "--name", "mine", "whoami"])?.trim().to_owned();
-        let scene = Self { impostor: Impostor::replace(&cluster, "n3")?, cluster, db, own, mine };
+        let key = skep_worker::netdrv::Key::open(&cluster.lab.data_dir("n3").join("tunnel.key"))?;
+        let tunnel_key = key.for_node(&skep_ok(&cluster, "node inspect --format {{.ID}} n3")?).public();
+        let scene = Self { impostor: Impostor::replace(&cluster, "n3")?, cluster, db, own, mine, tunnel_key };
         scene.impostor.register(Some(scene.honest()?))?;
         Ok(scene)
     }
@@ -119,6 +123,8 @@ impl Scene {
             hostname: "n3".into(),
             platform: Some(v1::Platform { architecture: std::env::consts::ARCH.into(), os: "linux".into() }),
             data_path_address: self.cluster.lab.address("n3")?,
+            addresses: vec![self.cluster.lab.address("n3")?],
+            tunnel_key: self.tunnel_key.to_vec().into(),
             wire_version: skep_proto::formats::WIRE,
             ..NodeDescription::default()
         })
@@ -400,8 +406,6 @@ fn a_description_changes_no_other_node(scene: &Scene) -> Result<()> {
         Some(NodeDescription { hostname: "a".repeat(60_000), ..honest.clone() }),
         Some(NodeDescription { networks: vec![String::new(); 500_000], ..honest.clone() }),
         Some(NodeDescription { tunnel_key: vec![1; 1000].into(), ..honest.clone() }),
-        at(&lab.address("n2")?),
-        at(&format!("::ffff:{}", lab.address("n2")?)),
         at(ESCAPES),
         at("0.0.0.0"),
         at("127.0.0.1"),
@@ -412,6 +416,8 @@ fn a_description_changes_no_other_node(scene: &Scene) -> Result<()> {
     }
     let everything = || "0.0.0.0/0".to_owned();
     for (n, description) in [
+        // Nodes behind NAT may have any address, so this is accepted.
+        NodeDescription { data_path_address: lab.address("n2")?, ..honest.clone() },
         NodeDescription { path_mtu: 1, ..honest.clone() },
         NodeDescription { path_mtu: u32::MAX, data_path_address: "2001:db8::1".into(), ..honest.clone() },
         NodeDescription { gateway_subnet: everything(), networks: vec![everything()], ..honest.clone() },
@@ -670,6 +676,11 @@ fn a_hostile_worker_harms_only_its_own_tasks() -> Result<()> {
         the_daemons_are_unharmed
     ] {
         eventually("an honest session", || scene.describe(&skep_proto::id::new(), scene.honest()?))?;
+        // A false address makes it a node behind NAT, and the impostor does not listen in the tunnel.
+        eventually("a direct connection", || {
+            ensure!(!scene.shown("node ls")?.contains("Behind NAT"));
+            Ok(())
+        })?;
         println!("{name}");
         failures.extend(attack(&scene).err().map(|error| format!("{name}: {:.1500}", format!("{error:#}"))));
     }
