@@ -28,10 +28,12 @@ pub(crate) const MAX_PARALLEL_PROBES: usize = 64;
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Every node answers packets of this size.
 pub(crate) const SMALL_PACKET: u16 = 64;
+/// What IPv4's minimum of 576 bytes leaves to containers with encryption. A path that drops such packets is broken.
+pub(crate) const SMALLEST_MTU: u16 = 466;
 /// Bytes that common tunnels add to a packet.
 const TUNNEL_OVERHEADS: [u16; 16] = [8, 12, 20, 24, 28, 40, 50, 58, 60, 70, 80, 100, 120, 150, 200, 250];
 /// Packet sizes that common tunnels leave of an Ethernet packet, for links with a larger MTU.
-const COMMON_SIZES: [u16; 8] = [1450, 1430, 1390, 1370, 1280, 1230, 1000, 526];
+const COMMON_SIZES: [u16; 8] = [1450, 1430, 1390, 1370, 1280, 1230, 1000, SMALLEST_MTU];
 
 /// A path to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::error::Result;
+use crate::paths::SMALLEST_MTU;
 use crate::pins::Pins;
 
 /// The number of paths that a round probes in turn. A node that reaches none of the others finds that in any such
@@ -40,8 +41,6 @@ const ANSWERS_PER_LOSS: u8 = 2;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time between two searches for new paths.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
-/// The size of a probe in bytes.
-const PACKET: u16 = 64;
 
 /// The nodes that don't answer, or too rarely.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -130,7 +129,7 @@ impl PeerProbe {
 /// The balancers on a network that answer.
 async fn answering(pins: &Pins, network: &str, due: &[(PeerPath, Ipv4Addr)]) -> Result<BTreeMap<Ipv4Addr, u16>> {
     let (pin, addresses) = (pins.balancer(network)?, due.iter().map(|(_, address)| *address).collect::<Vec<_>>());
-    Ok(spawn_blocking(move || largest_answered(&Namespace::open(&pin)?, &addresses, &[PACKET], ANSWER_TIMEOUT))
+    Ok(spawn_blocking(move || largest_answered(&Namespace::open(&pin)?, &addresses, &[SMALLEST_MTU], ANSWER_TIMEOUT))
         .await??)
 }
 

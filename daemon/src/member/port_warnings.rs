@@ -99,7 +99,9 @@ async fn broken_paths(worker: &Worker, driver: &Driver, data: DataPorts) -> Opti
 
 fn silent_peers_warning(silent: &[IpAddr], data: DataPorts, is_behind_nat: bool) -> String {
     let advice = match (data.is_encrypted, is_behind_nat) {
-        (true, true) => "Open that port on the other side, and allow outgoing traffic to it here",
+        (true, true) => {
+            "Allow outgoing traffic to that port here. `skep node paths` on a manager shows what else blocks it"
+        }
         (true, false) => "Open that port in the firewalls of both sides",
         (false, _) => {
             "Open that port in the firewalls of both sides. If a node is behind NAT, run on a manager: \

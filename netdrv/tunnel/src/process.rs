@@ -29,6 +29,7 @@ type Connection = Framed<UnixStream, LinesCodec>;
 pub fn run(directory: &Path) -> Result<()> {
     // Signals to the daemon's session must not end this process.
     let _ = rustix::process::setsid();
+    let _ = rustix::thread::set_name(c"skep-tunnel");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(serve(directory))
 }

@@ -45,6 +45,11 @@ fn balancers_and_routers_skip_the_tasks_that_they_do_not_reach() -> Result<()> {
     lab.heal()?;
     eventually("answers of both tasks", || each_node_has_tasks(2))?;
     eventually("a healthy status", || require_healthy(lab, "n1"))?;
+
+    // As a middlebox that lets handshakes and keepalives pass.
+    let rules = "type filter hook prerouting priority -300; udp dport 4790 meta length > 400 drop;";
+    sh(&cluster, "n2", &format!("nft 'table ip filter {{ chain large {{ {rules} }}; }}'"))?;
+    eventually("only answers of the own task", || each_node_has_tasks(1))?;
     cluster.down()
 }
 

@@ -5,7 +5,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::layout::OUTSIDE;
-use skep_tests::{Cluster, REQUEST_TIMEOUT, artifact, eventually};
+use skep_lab::{Plan, Topology};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, artifact, eventually, lab_name};
 
 /// Unlocks a node with a key.
 fn unlock(cluster: &Cluster, node: &str, key: &str) -> Result<()> {
@@ -19,6 +20,30 @@ fn unlock(cluster: &Cluster, node: &str, key: &str) -> Result<()> {
     let output = client.wait_with_output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())
+}
+
+/// The quorum needs the tunnel, so the tunnel must not need a quorum.
+#[test]
+fn a_manager_behind_nat_is_part_of_the_quorum_after_a_power_failure() -> Result<()> {
+    let cluster = Cluster::planned(Plan { topology: Topology::Sites, ..Plan::new(lab_name("locked-home"), 3, 3) })?;
+    cluster.skep("n1", &["swarm", "update", "--autolock"])?;
+    let key = cluster.skep("n1", &["swarm", "unlock-key", "--quiet"])?;
+    for node in ["n2", "n3"] {
+        eventually("a disk with the tunnel, and without the networks", || {
+            let dir = cluster.lab.data_dir(node);
+            let stored = std::fs::read_dir(dir.join("assignments"))?.next().context("no stored assignments")??;
+            let content = String::from_utf8_lossy(&std::fs::read(stored.path())?).into_owned();
+            ensure!(dir.join("autolock").exists() && content.contains("240.0.0.") && !content.contains("ingress"));
+            Ok(())
+        })?;
+    }
+    cluster.lab.nodes().iter().try_for_each(|node| cluster.lab.kill(node))?;
+    for node in ["n2", "n3"] {
+        cluster.lab.restart(node)?;
+        eventually("the unlock", || unlock(&cluster, node, key.trim()))?;
+    }
+    eventually("a change without n1", || cluster.skep("n3", &["node", "update", "--label-add", "back=yes", "n3"]))?;
+    cluster.down()
 }
 
 #[test]

@@ -559,6 +559,8 @@ fn wrong_answers_describe_only_the_own_node(scene: &Scene) -> Result<()> {
             Ok(())
         })
     };
+    // Nodes introduce themselves only with this data path.
+    scene.ok("swarm update --data-path plain")?;
     wait_for(&["CurrentManager", "GetRootCa", "Introduce"])?;
     scene.impostor.script.send_modify(|script| script.is_silent = true);
     let announced = wait_for(&["AnnounceLeader"]);
@@ -666,12 +668,13 @@ fn a_hostile_worker_harms_only_its_own_tasks() -> Result<()> {
         events_are_about_own_containers,
         the_terminal_gets_no_control_characters,
         calls_affect_only_the_own_node,
+        faults_describe_only_the_own_node,
+        // From here on, other nodes may use a relay to n3, of which its tunnel does not learn.
         a_description_changes_no_other_node,
         a_worker_is_no_leader_and_gets_only_its_own_certificate,
         connections_are_limited,
         silence_blocks_no_command,
         wrong_answers_describe_only_the_own_node,
-        faults_describe_only_the_own_node,
         a_flood_of_changes_is_limited,
         the_daemons_are_unharmed
     ] {
