@@ -213,6 +213,12 @@ fn every_field_has_its_place() {
 }
 
 #[test]
+fn the_timeout_of_the_node_is_not_inherited() {
+    let node = NodeDns { options: words(&["timeout:1", "edns0"]), ..NodeDns::default() };
+    assert_eq!(resolv_conf(&v1::ContainerSpec::default(), &node), "nameserver 127.0.0.11\noptions edns0 ndots:0\n");
+}
+
+#[test]
 fn missing_values_come_from_the_image_and_the_defaults() {
     let plain = of(v1::ContainerSpec::default());
     assert_eq!(plain.process.args, ["/image-entrypoint", "image-cmd"]);
