@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_net_kernel::ns::Namespace;
-use skep_net_kernel::path::{Answer, echo};
+use skep_net_kernel::path::{EchoAnswer, echo};
 use skep_net_plan::{Desired, Network, Overlay};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -45,7 +45,7 @@ pub struct PathMetrics {
 
 /// Another node on a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Target {
+struct TestedPeer {
     node_id: String,
     balancer: Ipv4Addr,
 }
@@ -73,10 +73,10 @@ impl PathTest {
         Ok(measured)
     }
 
-    async fn measure_group(&self, network: &str, targets: &[Target]) -> Result<BTreeMap<String, PathMetrics>> {
+    async fn measure_group(&self, network: &str, targets: &[TestedPeer]) -> Result<BTreeMap<String, PathMetrics>> {
         let mut shortest: BTreeMap<Ipv4Addr, Duration> = BTreeMap::new();
         for _ in 0..ECHOES {
-            for (balancer, Answer { round_trip, .. }) in self.echo(network, targets, ANSWER_TIMEOUT).await? {
+            for (balancer, EchoAnswer { round_trip, .. }) in self.echo(network, targets, ANSWER_TIMEOUT).await? {
                 shortest.entry(balancer).and_modify(|time| *time = round_trip.min(*time)).or_insert(round_trip);
             }
         }
@@ -110,7 +110,12 @@ impl PathTest {
         }
     }
 
-    async fn echo(&self, network: &str, targets: &[Target], timeout: Duration) -> Result<BTreeMap<Ipv4Addr, Answer>> {
+    async fn echo(
+        &self,
+        network: &str,
+        targets: &[TestedPeer],
+        timeout: Duration,
+    ) -> Result<BTreeMap<Ipv4Addr, EchoAnswer>> {
         let pin = self.pins.balancer(network)?;
         let addresses: Vec<Ipv4Addr> = targets.iter().map(|target| target.balancer).collect();
         Ok(spawn_blocking(move || echo(&Namespace::open(&pin)?, &addresses, &[SMALL_PACKET], timeout)).await??)
@@ -129,13 +134,13 @@ fn ingress(desired: &Desired) -> Option<&Overlay> {
 }
 
 /// The other nodes by network id. Each node is on one network only, if possible the ingress network.
-fn targets(desired: &Desired) -> BTreeMap<String, Vec<Target>> {
+fn targets(desired: &Desired) -> BTreeMap<String, Vec<TestedPeer>> {
     let mut networks: Vec<&Overlay> = usable_networks(desired).collect();
     networks.sort_by_key(|network| !network.ingress);
-    let (mut targets, mut seen) = (BTreeMap::<String, Vec<Target>>::new(), BTreeSet::new());
+    let (mut targets, mut seen) = (BTreeMap::<String, Vec<TestedPeer>>::new(), BTreeSet::new());
     for network in networks {
         for (node_id, peer) in network.peers.iter().filter(|(node_id, _)| seen.insert(*node_id)) {
-            let target = Target { node_id: node_id.clone(), balancer: peer.balancer };
+            let target = TestedPeer { node_id: node_id.clone(), balancer: peer.balancer };
             targets.entry(network.id.clone()).or_default().push(target);
         }
     }
@@ -143,13 +148,13 @@ fn targets(desired: &Desired) -> BTreeMap<String, Vec<Target>> {
 }
 
 /// The nodes for which a new node still waits. `answered`: the addresses of balancers.
-fn awaited(network: &Overlay, answered: &BTreeSet<Ipv4Addr>) -> Vec<Target> {
+fn awaited(network: &Overlay, answered: &BTreeSet<Ipv4Addr>) -> Vec<TestedPeer> {
     let live = network.peers.iter().filter(|(_, peer)| !peer.lost).take(MAX_AWAITED_PEERS);
     let silent = live.filter(|(_, peer)| !answered.contains(&peer.balancer));
-    silent.map(|(node_id, peer)| Target { node_id: node_id.clone(), balancer: peer.balancer }).collect()
+    silent.map(|(node_id, peer)| TestedPeer { node_id: node_id.clone(), balancer: peer.balancer }).collect()
 }
 
-fn data_path_address(desired: &Desired, network: &Overlay, target: &Target) -> Option<IpAddr> {
+fn data_path_address(desired: &Desired, network: &Overlay, target: &TestedPeer) -> Option<IpAddr> {
     let endpoint = desired.tunnel.as_ref().and_then(|tunnel| tunnel.peers.get(&target.node_id)?.endpoint);
     endpoint.or_else(|| Some(network.peers.get(&target.node_id)?.underlay))
 }
@@ -171,7 +176,7 @@ mod tests {
         Overlay { ingress: id == "ingress", encrypted: id == "encrypted", peers, ..empty }
     }
 
-    fn ids(targets: &[Target]) -> Vec<&str> {
+    fn ids(targets: &[TestedPeer]) -> Vec<&str> {
         targets.iter().map(|target| target.node_id.as_str()).collect()
     }
 

@@ -67,6 +67,9 @@ pub trait NodeInfo: Send + Sync + 'static {
     /// `remote`: the manager at which this node has joined.
     fn port_warnings(&self, remote: Option<String>) -> BoxFuture<'_, Vec<String>>;
 
+    /// Waits until this node uses a data path, and returns a warning if it does not reach the other nodes there.
+    fn switch_warning(&self, is_encrypted: bool) -> BoxFuture<'_, Option<String>>;
+
     /// Measures the paths to the nodes that share an overlay network with this one. Takes seconds if one is broken.
     fn measure_paths(&self) -> BoxFuture<'_, Result<Vec<MeasuredPath>, ApiError>>;
 }
@@ -302,7 +305,7 @@ pub trait OtherNodes: Send + Sync + 'static {
     fn nodes(&self) -> Vec<EngineNode>;
 
     /// What the managers know about the paths between nodes. `None` on workers.
-    fn topology(&self) -> Option<Topology>;
+    fn topology(&self) -> Option<SwarmTopology>;
 
     /// The node with this id or host name.
     ///
@@ -376,7 +379,7 @@ pub struct EngineNode {
 
 /// The nodes of a swarm with their addresses and relays, and the port between them.
 #[derive(Clone, Debug)]
-pub struct Topology {
+pub struct SwarmTopology {
     /// The nodes that have joined.
     pub nodes: Vec<Arc<v1::Node>>,
     /// The UDP port of the swarm's data path.

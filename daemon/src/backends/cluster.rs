@@ -18,7 +18,7 @@ use crate::node::Node;
 use skep_api::ApiError;
 use skep_api::backends::{
     BoxStream, Cluster, Control, EngineNode, Import, Init, Join, NodeConnection, OtherNodes, Refused, RepositoryUse,
-    Restore, Restored, TaskContainer, Topology,
+    Restore, Restored, SwarmTopology, TaskContainer,
 };
 
 /// Provides the swarm membership to the API.
@@ -96,11 +96,11 @@ impl OtherNodes for ClusterBackend {
         super::engines::nodes(&self.0)
     }
 
-    fn topology(&self) -> Option<Topology> {
+    fn topology(&self) -> Option<SwarmTopology> {
         let state = self.0.manager()?.store().view().state;
         // The tunnel has the port after that of VXLAN.
         let port = defaults::data_path_port(&state) + u32::from(defaults::is_encrypted(&state));
-        Some(Topology { nodes: state.nodes().filter(|node| !node.expected).cloned().collect(), port })
+        Some(SwarmTopology { nodes: state.nodes().filter(|node| !node.expected).cloned().collect(), port })
     }
 
     fn node(&self, name: &str) -> Result<EngineNode, ApiError> {

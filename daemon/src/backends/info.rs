@@ -91,6 +91,18 @@ impl NodeInfo for InfoBackend {
         })
     }
 
+    fn switch_warning(&self, is_encrypted: bool) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async move {
+            let member = self.0.member()?;
+            crate::member::port_warnings::after_switch(
+                member.worker(),
+                self.0.engine().network().driver(),
+                is_encrypted,
+            )
+            .await
+        })
+    }
+
     fn measure_paths(&self) -> BoxFuture<'_, Result<Vec<MeasuredPath>, ApiError>> {
         Box::pin(async move {
             let measured = self.0.engine().network().driver().path_test().measure().await;

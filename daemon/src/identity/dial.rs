@@ -110,8 +110,8 @@ impl Dialer {
         &self.holder
     }
 
-    fn origin(&self) -> Origin {
-        Origin { source: self.source, tunnel: self.holder.tunnel() }
+    fn origin(&self) -> LocalEnd {
+        LocalEnd { source: self.source, tunnel: self.holder.tunnel() }
     }
 
     /// A channel to the manager at `address` (`host` or `host:port`). It connects at the first call, and reconnects
@@ -203,8 +203,8 @@ async fn connect_as_node(dialer: &Dialer, address: &str, deadline: Duration) -> 
     of_this_cluster(holder, address, stream)
 }
 
-/// Connects to a node at `address`, or through the tunnel if it is behind NAT. The tunnel is also the second choice: the
-/// leader may share a private network with a node that this one can't reach there.
+/// Connects to a node at `address`, or through the tunnel if it is behind NAT. The tunnel is also the second choice:
+/// the leader may share a private network with a node that this one can't reach there.
 async fn connect_to_node(
     tunnel: TunnelSockets,
     address: &str,
@@ -213,7 +213,7 @@ async fn connect_to_node(
     deadline: Duration,
 ) -> Result<TlsStream<TcpStream>, ConnectError> {
     let peer = tunnel.peer(node_id.as_str()).zip(address.parse::<SocketAddr>().ok());
-    let origin = Origin { source: None, tunnel };
+    let origin = LocalEnd { source: None, tunnel };
     let connect = async |address: &str| connect_from(&origin, address, Arc::clone(&config), deadline).await;
     let Some((peer, direct)) = peer else { return connect(address).await };
     let in_tunnel = SocketAddr::from((peer.address, direct.port())).to_string();
@@ -267,18 +267,18 @@ pub(super) async fn connect(
     config: Arc<ClientConfig>,
     deadline: Duration,
 ) -> Result<TlsStream<TcpStream>, ConnectError> {
-    connect_from(&Origin::default(), address, config, deadline).await
+    connect_from(&LocalEnd::default(), address, config, deadline).await
 }
 
 /// Where a node's connections start.
 #[derive(Debug, Default)]
-struct Origin {
+struct LocalEnd {
     /// The local address. `None`: the kernel chooses it.
     source: Option<IpAddr>,
     tunnel: TunnelSockets,
 }
 
-impl Origin {
+impl LocalEnd {
     async fn open_tcp(&self, address: &str) -> io::Result<TcpStream> {
         if let Some(address) = tunnel::socket_address(address) {
             return self.tunnel.connect(address).await;
@@ -291,7 +291,7 @@ impl Origin {
 }
 
 async fn connect_from(
-    origin: &Origin,
+    origin: &LocalEnd,
     address: &str,
     config: Arc<ClientConfig>,
     deadline: Duration,

@@ -1,4 +1,5 @@
-//! Finds what keeps a new member and the other nodes apart, for the answers of `swarm init` and `swarm join`.
+//! Finds what keeps a new member and the other nodes apart, for the answers of `swarm init`, `swarm join` and
+//! `swarm update --data-path`.
 //!
 //! This node's firewall rules are read. Those of other nodes can't be, so the manager's port for other nodes and the
 //! paths of the ingress network are tried.
@@ -49,8 +50,23 @@ pub(crate) async fn warnings(member: &Member, driver: &Driver, remote: Option<St
     warnings.into_iter().chain(of_manager).chain(of_paths).collect()
 }
 
+/// The warning after a switch of the data path. Once this node has switched, only nodes that have switched too answer.
+pub(crate) async fn after_switch(worker: &Worker, driver: &Driver, is_encrypted: bool) -> Option<String> {
+    let has_switched =
+        |assigned: &Assignments| assigned.node().is_some_and(|node| node.tunnel.is_some() == is_encrypted);
+    if !wait_for(worker, DEADLINE, has_switched).await {
+        return Some("this node has not switched yet, so the paths were not tested. Run: skep node paths".to_owned());
+    }
+    let (assignments, mut status) = (worker.assignments(), driver.status());
+    // A failure shows in the test of the paths.
+    let _ = timeout(DEADLINE, status.wait_for(|status| status.applied >= assignments.generation)).await.is_ok();
+    let broken = broken_paths(worker, driver, assignments.node().map(DataPorts::assigned).unwrap_or_default()).await?;
+    let former = if is_encrypted { "plain" } else { "encrypted" };
+    Some(format!("{broken}. To switch back, run: skep swarm update --data-path {former}"))
+}
+
 /// Returns whether the assignments meet a condition in time.
-async fn wait_for(worker: &Worker, deadline: Duration, condition: fn(&Assignments) -> bool) -> bool {
+async fn wait_for(worker: &Worker, deadline: Duration, condition: impl Fn(&Assignments) -> bool) -> bool {
     let mut assignments = worker.assignments_changed();
     timeout(deadline, assignments.wait_for(|assigned| condition(assigned))).await.is_ok_and(|found| found.is_ok())
 }

@@ -74,12 +74,12 @@ impl Packet {
 /// A running capture. It ends when it is dropped.
 #[derive(Debug)]
 pub struct Capture {
-    shared: Arc<Shared>,
+    shared: Arc<Captured>,
     reader: Option<JoinHandle<Result<()>>>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct Captured {
     packets: Mutex<Vec<Packet>>,
     has_ended: AtomicBool,
 }
@@ -92,7 +92,7 @@ impl Lab {
         let socket = switch::network(&self.init(SWITCH)?)?.run(open)?.context("open a packet socket")?;
         sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER)?;
         sockopt::set_socket_timeout(&socket, Timeout::Recv, Some(READ_TIMEOUT))?;
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(Captured::default());
         let of_reader = Arc::clone(&shared);
         Ok(Capture { shared, reader: Some(std::thread::spawn(move || read(&socket, keep, &of_reader))) })
     }
@@ -125,7 +125,7 @@ impl Drop for Capture {
 }
 
 /// Reads until the capture has ended and the socket is empty.
-fn read(socket: &OwnedFd, keep: impl Fn(&Packet) -> bool, shared: &Shared) -> Result<()> {
+fn read(socket: &OwnedFd, keep: impl Fn(&Packet) -> bool, shared: &Captured) -> Result<()> {
     let (mut buffer, mut kept) = (vec![0; MAX_PACKET], 0);
     loop {
         let has_ended = shared.has_ended.load(Ordering::Relaxed);

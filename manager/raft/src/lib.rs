@@ -111,7 +111,7 @@ pub trait Dialer: Send + Sync + 'static {
     /// The address or this node's certificate is invalid.
     fn channel(&self, address: &str) -> io::Result<Channel>;
 
-    /// Opens a TCP connection to `address` (`host:port`), on the path that a channel takes. The caller sets the deadline.
+    /// Opens a TCP connection to `address` (`host:port`), on the path that a channel takes. It has no deadline.
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<tokio::net::TcpStream>> {
         Box::pin(tokio::net::TcpStream::connect(address.to_owned()))
     }

@@ -26,7 +26,7 @@ const MAX_LATE_READS: usize = 256;
 
 /// What an address has answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answer {
+pub struct EchoAnswer {
     /// The largest packet, in bytes.
     pub size: u16,
     /// The time from the first request to the first answer.
@@ -57,7 +57,7 @@ pub fn echo(
     addresses: &[Ipv4Addr],
     sizes: &[u16],
     timeout: Duration,
-) -> Result<BTreeMap<Ipv4Addr, Answer>> {
+) -> Result<BTreeMap<Ipv4Addr, EchoAnswer>> {
     let mut exchange = Exchange::open(namespace, sizes)?;
     for address in addresses {
         exchange.send(*address, sizes);
@@ -78,7 +78,7 @@ struct Exchange {
     sent_at: BTreeMap<Ipv4Addr, Instant>,
     /// The number of requests without an answer.
     missing: usize,
-    answers: BTreeMap<Ipv4Addr, Answer>,
+    answers: BTreeMap<Ipv4Addr, EchoAnswer>,
 }
 
 impl Exchange {
@@ -126,7 +126,7 @@ impl Exchange {
             return;
         };
         let Some(sent_at) = self.sent_at.get(&from) else { return };
-        let answer = self.answers.entry(from).or_insert(Answer { size, round_trip: sent_at.elapsed() });
+        let answer = self.answers.entry(from).or_insert(EchoAnswer { size, round_trip: sent_at.elapsed() });
         answer.size = answer.size.max(size);
         self.missing -= 1;
     }

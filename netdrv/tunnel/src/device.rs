@@ -21,7 +21,7 @@ use skep_net_kernel::tap::{Tap, VirtioHeader};
 
 use crate::endpoints::Endpoints;
 use crate::gso::{Coalescer, MAX_PACKET, segment_packet};
-use crate::peers::{Endpoint, Peers, Remote};
+use crate::peers::{PeerEndpoint, Peers, Remote};
 use crate::routes::Changes;
 use crate::settings::{Own, probe_address};
 
@@ -149,7 +149,7 @@ impl Device {
     }
 
     /// Sends datagrams of `size` bytes; the last one may be shorter. Datagrams that can't be sent are dropped.
-    fn send(&self, to: Option<Endpoint>, contents: &[u8], size: usize) {
+    fn send(&self, to: Option<PeerEndpoint>, contents: &[u8], size: usize) {
         let Some(to) = to else { return };
         let segment_size = (size < contents.len()).then_some(size);
         let transmit = Transmit { destination: to.remote, ecn: None, contents, segment_size, src_ip: to.local };
@@ -236,7 +236,7 @@ struct Inbound {
 }
 
 impl Inbound {
-    fn take(&mut self, device: &Device, datagram: &[u8], from: Endpoint) {
+    fn take(&mut self, device: &Device, datagram: &[u8], from: PeerEndpoint) {
         let source = Some(from.remote.ip());
         // Drops forged handshakes before the expensive key agreement.
         let packet = match device.peers.limiter.verify_packet(source, datagram, &mut self.packet) {
@@ -286,7 +286,7 @@ fn incoming(device: &Device) {
         drop(slices);
         for (buffer, meta) in buffers.iter().zip(&metas).take(count) {
             for datagram in buffer[..meta.len].chunks(meta.stride.max(1)) {
-                inbound.take(device, datagram, Endpoint { remote: meta.addr, local: meta.dst_ip });
+                inbound.take(device, datagram, PeerEndpoint { remote: meta.addr, local: meta.dst_ip });
             }
         }
         inbound.coalescer.flush(|packet| device.receive(packet));

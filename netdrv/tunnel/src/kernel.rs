@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::device::{self, LINK};
 use crate::endpoints::Endpoints;
-use crate::routes::{Change, Changes};
+use crate::routes::{Changes, PeerChange};
 use crate::settings::{Own, PublicKey};
 
 /// Maximum number of peers in one netlink message, whose size is limited.
@@ -112,7 +112,7 @@ impl Kernel {
     }
 }
 
-fn messages(key: &PublicKey, change: &Change) -> Vec<WireguardPeer> {
+fn messages(key: &PublicKey, change: &PeerChange) -> Vec<WireguardPeer> {
     use WireguardPeerAttribute::{Endpoint, Flags, PersistentKeepalive};
     let message = |mut attributes: Vec<WireguardPeerAttribute>| {
         attributes.insert(0, WireguardPeerAttribute::PublicKey(*key));
@@ -120,9 +120,9 @@ fn messages(key: &PublicKey, change: &Change) -> Vec<WireguardPeer> {
     };
     let remove = message(vec![Flags(WireguardPeerFlags::RemoveMe)]);
     match change {
-        Change::Remove => vec![remove],
-        Change::Allow(allowed) => vec![message(vec![Flags(WireguardPeerFlags::ReplaceAllowedIps), allow(allowed)])],
-        Change::Create(route) => {
+        PeerChange::Remove => vec![remove],
+        PeerChange::Allow(allowed) => vec![message(vec![Flags(WireguardPeerFlags::ReplaceAllowedIps), allow(allowed)])],
+        PeerChange::Create(route) => {
             // A keepalive starts a handshake at once. The peer may still use a session of the previous link, and would
             // notice that only after 15 seconds.
             let handshake = route.endpoint.into_iter().flat_map(|at| [Endpoint(at), PersistentKeepalive(1)]);

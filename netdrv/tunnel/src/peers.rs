@@ -10,7 +10,7 @@ use boringtun::noise::{Packet, Tunn};
 use boringtun::x25519::{self, StaticSecret};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use crate::routes::{Change, Route};
+use crate::routes::{PeerChange, PeerRoute};
 use crate::settings::{Own, PublicKey};
 
 /// Handshakes per second that are answered without a cookie, which proves the sender's address. `boringtun` counts each
@@ -19,7 +19,7 @@ const HANDSHAKES_PER_SECOND: u64 = 2 * 100;
 
 /// Where the encrypted packets of a node go.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Endpoint {
+pub(crate) struct PeerEndpoint {
     pub(crate) remote: SocketAddr,
     /// The address of this machine to which the node has sent. Its NAT accepts answers only from there. `None`: the
     /// routes choose.
@@ -29,7 +29,7 @@ pub(crate) struct Endpoint {
 /// Another node.
 pub(crate) struct Remote {
     pub(crate) key: PublicKey,
-    endpoint: Mutex<Option<Endpoint>>,
+    endpoint: Mutex<Option<PeerEndpoint>>,
     tunnel: Mutex<Tunn>,
 }
 
@@ -39,17 +39,17 @@ impl Remote {
     }
 
     /// `None`: it is behind NAT, and has not sent a packet yet.
-    pub(crate) fn endpoint(&self) -> Option<Endpoint> {
+    pub(crate) fn endpoint(&self) -> Option<PeerEndpoint> {
         *self.endpoint.lock()
     }
 
     /// Call only for a packet that was authenticated.
-    pub(crate) fn seen_at(&self, endpoint: Endpoint) {
+    pub(crate) fn seen_at(&self, endpoint: PeerEndpoint) {
         *self.endpoint.lock() = Some(endpoint);
     }
 }
 
-struct Entry {
+struct KnownPeer {
     remote: Arc<Remote>,
     index: u32,
     allowed: Vec<IpAddr>,
@@ -57,7 +57,7 @@ struct Entry {
 
 #[derive(Default)]
 struct Table {
-    by_key: HashMap<PublicKey, Entry>,
+    by_key: HashMap<PublicKey, KnownPeer>,
     by_address: HashMap<IpAddr, Arc<Remote>>,
     by_index: HashMap<u32, Arc<Remote>>,
     last_index: u32,
@@ -110,25 +110,25 @@ impl Peers {
     }
 
     /// Changes one node. Returns it if it is new.
-    pub(crate) fn apply(&self, key: &PublicKey, change: &Change) -> Option<Arc<Remote>> {
+    pub(crate) fn apply(&self, key: &PublicKey, change: &PeerChange) -> Option<Arc<Remote>> {
         match change {
-            Change::Remove => self.table.write().remove(key),
-            Change::Allow(allowed) => self.table.write().allow(key, allowed),
-            Change::Create(route) => return Some(self.create(key, route)),
+            PeerChange::Remove => self.table.write().remove(key),
+            PeerChange::Allow(allowed) => self.table.write().allow(key, allowed),
+            PeerChange::Create(route) => return Some(self.create(key, route)),
         }
         None
     }
 
-    fn create(&self, key: &PublicKey, route: &Route) -> Arc<Remote> {
+    fn create(&self, key: &PublicKey, route: &PeerRoute) -> Arc<Remote> {
         let index = self.table.write().unused_index();
         // This computes a key, so packets of other nodes must not wait for it.
         let tunnel = Tunn::new(self.secret.clone(), (*key).into(), None, None, index, Some(Arc::clone(&self.limiter)));
-        let endpoint = route.endpoint.map(|remote| Endpoint { remote, local: None });
+        let endpoint = route.endpoint.map(|remote| PeerEndpoint { remote, local: None });
         let remote = Arc::new(Remote { key: *key, endpoint: Mutex::new(endpoint), tunnel: Mutex::new(tunnel) });
         let mut table = self.table.write();
         table.remove(key);
         table.by_index.insert(index, Arc::clone(&remote));
-        table.by_key.insert(*key, Entry { remote: Arc::clone(&remote), index, allowed: Vec::new() });
+        table.by_key.insert(*key, KnownPeer { remote: Arc::clone(&remote), index, allowed: Vec::new() });
         table.allow(key, &route.allowed);
         remote
     }

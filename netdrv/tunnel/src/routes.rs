@@ -10,26 +10,26 @@ use crate::settings::{PublicKey, Settings, probe_address};
 
 /// The configuration of one peer in WireGuard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Route {
+pub(crate) struct PeerRoute {
     /// Where a new session starts.
     pub(crate) endpoint: Option<SocketAddr>,
     /// The addresses inside the tunnel that are reached through this peer.
     pub(crate) allowed: Vec<IpAddr>,
 }
 
-pub(crate) type Routes = BTreeMap<PublicKey, Route>;
+pub(crate) type Routes = BTreeMap<PublicKey, PeerRoute>;
 
 /// What a backend has to do for one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum PeerChange {
     Remove,
     /// Forget all about the peer, also its learned endpoint, and start a handshake.
-    Create(Route),
+    Create(PeerRoute),
     /// Replace the addresses. The session and the learned endpoint stay.
     Allow(Vec<IpAddr>),
 }
 
-pub(crate) type Changes = Vec<(PublicKey, Change)>;
+pub(crate) type Changes = Vec<(PublicKey, PeerChange)>;
 
 pub(crate) fn routes(settings: &Settings) -> Routes {
     let keys: BTreeMap<IpAddr, PublicKey> = settings.peers.iter().map(|peer| (peer.address, peer.key)).collect();
@@ -46,18 +46,18 @@ pub(crate) fn routes(settings: &Settings) -> Routes {
 
 /// The changes from one configuration to the next. Removals come first.
 pub(crate) fn changes(current: &Routes, wanted: &Routes) -> Changes {
-    let removed = current.keys().filter(|key| !wanted.contains_key(*key)).map(|key| (*key, Change::Remove));
+    let removed = current.keys().filter(|key| !wanted.contains_key(*key)).map(|key| (*key, PeerChange::Remove));
     let changed = wanted.iter().filter_map(|(key, route)| Some((*key, change(current.get(key), route)?)));
     removed.chain(changed).collect()
 }
 
-fn change(current: Option<&Route>, wanted: &Route) -> Option<Change> {
-    let Some(current) = current else { return Some(Change::Create(wanted.clone())) };
+fn change(current: Option<&PeerRoute>, wanted: &PeerRoute) -> Option<PeerChange> {
+    let Some(current) = current else { return Some(PeerChange::Create(wanted.clone())) };
     let has_moved = current.endpoint.zip(wanted.endpoint).is_some_and(|(old, new)| old != new);
     if has_moved {
-        return Some(Change::Create(wanted.clone()));
+        return Some(PeerChange::Create(wanted.clone()));
     }
-    (current.allowed != wanted.allowed).then(|| Change::Allow(wanted.allowed.clone()))
+    (current.allowed != wanted.allowed).then(|| PeerChange::Allow(wanted.allowed.clone()))
 }
 
 #[cfg(test)]
@@ -87,8 +87,10 @@ mod tests {
     fn a_relay_gets_the_address_of_a_peer_but_not_its_probes() {
         let direct = routes_of(&[peer(1), peer(2)]);
         let relayed = routes_of(&[peer(1), Peer { relay: Some(inner(1)), ..peer(2) }]);
-        let expected =
-            [([1; 32], Change::Allow(vec![probe(1), inner(1), inner(2)])), ([2; 32], Change::Allow(vec![probe(2)]))];
+        let expected = [
+            ([1; 32], PeerChange::Allow(vec![probe(1), inner(1), inner(2)])),
+            ([2; 32], PeerChange::Allow(vec![probe(2)])),
+        ];
         assert_eq!(changes(&direct, &relayed), expected);
         assert_eq!(routes_of(&[peer(1), Peer { relay: Some(inner(7)), ..peer(2) }]), direct, "an unknown relay");
     }
@@ -99,7 +101,7 @@ mod tests {
         let behind_nat = routes_of(&[Peer { endpoint: None, nat: Nat::One, ..peer(1) }]);
         assert_eq!((changes(&before, &behind_nat), changes(&behind_nat, &before)), (vec![], vec![]));
         let moved = routes_of(&[Peer { endpoint: peer(2).endpoint, ..peer(1) }]);
-        assert!(matches!(changes(&before, &moved)[..], [(_, Change::Create(_))]));
-        assert_eq!(changes(&before, &Routes::new()), [([1; 32], Change::Remove)]);
+        assert!(matches!(changes(&before, &moved)[..], [(_, PeerChange::Create(_))]));
+        assert_eq!(changes(&before, &Routes::new()), [([1; 32], PeerChange::Remove)]);
     }
 }

@@ -13,7 +13,7 @@ use crate::device::{self, Device};
 use crate::endpoints::{Endpoints, StoredEndpoints};
 use crate::kernel::Kernel;
 use crate::probes::Probes;
-use crate::routes::{self, Change, Changes, Routes};
+use crate::routes::{self, Changes, PeerChange, Routes};
 use crate::settings::{Nat, Own, Settings, probe_address};
 
 /// File names of the namespace and of the learned endpoints in the tunnel's directory.
@@ -113,7 +113,7 @@ impl Tunnel {
         }
         let Some(echoes) = &self.echoes else { return };
         let round = self.probes.next_round(&echoes.received());
-        let renew = |key| Some((key, Change::Create(self.routes.get(&key)?.clone())));
+        let renew = |key| Some((key, PeerChange::Create(self.routes.get(&key)?.clone())));
         let _ = self.backend.apply(&round.renew.into_iter().filter_map(renew).collect()).await;
         round.probe.into_iter().for_each(|address| echoes.send(address));
         if self.settings.peers.iter().any(|peer| peer.nat != Nat::Neither)

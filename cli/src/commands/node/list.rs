@@ -45,7 +45,7 @@ pub(super) async fn run(client: &Client, args: &ListArgs) -> Result<()> {
             note(format!("Node {}: {}", node.hostname(), node.message()));
         }
         if !behind_nat.is_empty() {
-            note(format!("Behind NAT: {}", behind_nat.join(", ")));
+            note(format!("Behind NAT or a firewall: {}", behind_nat.join(", ")));
         }
     }
     Ok(())

@@ -14,6 +14,8 @@ use crate::ui::output::{line, note, warning};
 
 /// How long a promoted node may take until it votes: enough for three attempts to join the managers.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(90);
+/// After this time, the user learns what the command waits for.
+const SLOW_VOTE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Flags of `update`.
@@ -83,8 +85,12 @@ pub(super) async fn set_role(client: &Client, nodes: &[String], role: Role) -> R
 
 /// Waits until a promoted node votes, because the next command may stop another manager.
 async fn wait_for_vote(client: &Client, name: &str) -> Result<()> {
-    let begun = Instant::now();
+    let (begun, mut is_announced) = (Instant::now(), false);
     while begun.elapsed() < VOTE_TIMEOUT {
+        if !is_announced && begun.elapsed() > SLOW_VOTE {
+            note(format!("Waiting for {name} to get its vote. If this lasts, check its paths: skep node paths {name}"));
+            is_announced = true;
+        }
         let node = persistently(|| client.nodes().get(name)).await?;
         if node.reachability() == Some(Reachability::REACHABLE) {
             return Ok(());

@@ -16,7 +16,7 @@ use super::answer::invalid;
 use super::connection::{document, get};
 use super::forwarder::Forwarder;
 use super::lists::failure;
-use crate::backends::{EngineNode, Topology};
+use crate::backends::{EngineNode, SwarmTopology};
 use crate::protocol::query::parameter;
 use crate::protocol::warning::with_warning;
 use crate::{ApiError, MAX_VERSION};
@@ -80,7 +80,7 @@ struct Pair<'a> {
 }
 
 impl<'a> Pair<'a> {
-    fn of(topology: &Topology, from: &'a Node, to: &'a Node) -> Self {
+    fn of(topology: &SwarmTopology, from: &'a Node, to: &'a Node) -> Self {
         let name = |id: &String| {
             let relay = topology.nodes.iter().find(|node| node.id == *id);
             relay.map_or_else(|| id.clone(), |relay| relay.name().to_owned())

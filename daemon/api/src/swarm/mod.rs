@@ -136,15 +136,19 @@ pub(crate) async fn settings(swarm: Swarm, JsonBody(body): JsonBody<SwarmSetting
     if let Some(timeout_ns) = body.disconnected_timeout {
         spec.set_disconnected_timeout(Duration::from_nanos(timeout_ns));
     }
-    let mut warning = None;
+    let mut warnings = Vec::new();
     if let Some(data_path) = body.data_path.map(convert::cluster::data_path_in) {
         spec.set_data_path(data_path);
-        let warnings = validate::data_path_warnings(&swarm.list_nodes().await?, data_path);
-        warning = (!warnings.is_empty()).then(|| warnings.join("; "));
+        warnings = validate::data_path_warnings(&swarm.list_nodes().await?, data_path);
     }
+    let data_path = spec.data_path();
     let version = cluster.meta.as_ref().map_or(0, v1::Meta::client_version);
     let request = v1::UpdateClusterRequest { version, spec: Some(spec), ..Default::default() };
     swarm.control().await?.update_cluster(swarm.call(request)).await?;
+    if data_path != cluster.spec().data_path() {
+        warnings.extend(swarm.node.switch_warning(data_path == v1::DataPath::Encrypted).await);
+    }
+    let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
     Ok(with_warning(StatusCode::OK, warning.as_deref()))
 }
 

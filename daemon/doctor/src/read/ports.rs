@@ -6,8 +6,8 @@ use procfs::process::{FDTarget, Process};
 use crate::NeededPort;
 use crate::machine::{Protocol, UsedPort};
 
-/// The name of this binary's processes. Its own daemon is no conflict.
-const OWN: &str = "skep";
+/// The names of the daemon and of the tunnel's process, which are no conflict.
+const OWN: [&str; 2] = ["skep", "skep-tunnel"];
 
 /// The wanted ports that other programs use.
 pub(super) fn used(wanted: &[NeededPort]) -> Vec<UsedPort> {
@@ -21,7 +21,7 @@ pub(super) fn used(wanted: &[NeededPort]) -> Vec<UsedPort> {
     for &NeededPort { port, protocol, .. } in wanted {
         let Some(&(_, inode)) = sockets.iter().find(|(at, _)| *at == (port, protocol)) else { continue };
         let program = owner(inode);
-        let is_own = program.as_ref().is_some_and(|(name, _)| name == OWN);
+        let is_own = program.as_ref().is_some_and(|(name, _)| OWN.contains(&name.as_str()));
         // The kernel has UDP sockets without a program: those of VXLAN and WireGuard.
         let is_kernels = program.is_none() && protocol == Protocol::Udp;
         if !is_own && !is_kernels {

@@ -88,8 +88,7 @@ pub fn node(state: &State, node: &Node, mut spec: NodeSpec) -> Result<NodeSpec, 
             return refuse("attempting to demote the last manager of the swarm", "promote another node first");
         }
         if !node.is_behind_nat() && others.iter().all(|other| other.is_behind_nat()) {
-            let message =
-                "attempting to demote the last manager that is not behind NAT; nodes could not reach the others";
+            let message = "attempting to demote the last manager that is not behind NAT; nodes could reach no manager";
             return refuse(message, "promote a node that is not behind NAT first");
         }
     }

@@ -106,8 +106,8 @@ fn change_paths(world: &mut Stepper, step: usize) {
             cluster.wire_version = formats::WIRE;
             cluster.spec.get_or_insert_default().set_data_path(DataPath::Encrypted);
         });
-    } else if step % 4 == 0 {
-        let reachability = if step % 12 == 0 { Reachability::BehindNat } else { Reachability::Direct };
+    } else if step.is_multiple_of(4) {
+        let reachability = if step.is_multiple_of(12) { Reachability::BehindNat } else { Reachability::Direct };
         let change = NodeChange { id: other, reachability: Some(reachability.into()), ..NodeChange::default() };
         world.must(vec![Action::new(change)]);
     } else if one != other {

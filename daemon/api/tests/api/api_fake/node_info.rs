@@ -52,6 +52,10 @@ impl NodeInfo for Fake {
         Box::pin(async { Vec::new() })
     }
 
+    fn switch_warning(&self, _: bool) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async { None })
+    }
+
     fn measure_paths(&self) -> BoxFuture<'_, Result<Vec<skep_model::paths::MeasuredPath>, ApiError>> {
         Box::pin(async { Ok(Vec::new()) })
     }

@@ -24,6 +24,13 @@ fn connections_survive_a_switch_of_the_data_path_and_join_names_a_blocked_port()
     }
     drop(connections);
     ensure!(cluster.wait_for_tasks("n1", "open", 2)? == tasks, "tasks were replaced");
+    ensure!(!sh(&cluster, "n1", "skep doctor || true")?.contains("is used by"), "the tunnel counts as a conflict");
+    cluster.lab.block_overlay(&["n2".to_owned()])?;
+    let printed = sh(&cluster, "n1", "skep swarm update --data-path plain 2>&1")?;
+    ensure!(printed.contains("4789/udp") && printed.contains("To switch back"), "{printed}");
+    cluster.lab.heal()?;
+    let printed = sh(&cluster, "n1", "skep swarm update --data-path encrypted 2>&1")?;
+    ensure!(!printed.contains("WARNING"), "{printed}");
     join_warns_if_udp_is_blocked(&cluster)?;
     cluster.down()
 }
