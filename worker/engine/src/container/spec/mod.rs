@@ -90,8 +90,8 @@ pub fn resolv_conf(spec: &v1::ContainerSpec, node: &NodeDns) -> String {
     if !search.is_empty() {
         text.push_str(&format!("search {}\n", search.join(" ")));
     }
-    // The node's timeout is for one of its servers, and the resolver may have to try all of them.
-    let inherited = node.options.iter().filter(|option| !option.starts_with("timeout:"));
+    // The resolver waits 1.5 s for a server, so the container would give up before the second one is asked.
+    let inherited = node.options.iter().filter(|option| *option != "timeout:1");
     let mut options = if dns.options.is_empty() { inherited.cloned().collect() } else { dns.options };
     if !options.iter().any(|option| option.starts_with("ndots:")) {
         options.push("ndots:0".to_owned());

@@ -213,7 +213,7 @@ fn every_field_has_its_place() {
 }
 
 #[test]
-fn the_timeout_of_the_node_is_not_inherited() {
+fn a_timeout_that_allows_no_second_server_is_not_inherited() {
     let node = NodeDns { options: words(&["timeout:1", "edns0"]), ..NodeDns::default() };
     assert_eq!(resolv_conf(&v1::ContainerSpec::default(), &node), "nameserver 127.0.0.11\noptions edns0 ndots:0\n");
 }
