@@ -289,7 +289,9 @@ fn lab_commands_create_use_and_remove_a_lab() -> Result<()> {
     let file = format!("/var/lib/skep-lab/{name}/n3/probe");
     let write = |what: &str| lab(&name, "exec", &["n3", "--", "sh", "-c", &format!("echo {what} > {file}")]);
     lab_ok(&name, "fill", &["n3"])?;
-    assert!(!write("full")?.status.success(), "a write to a full disk succeeded");
+    // More than the daemon frees when it replaces a file.
+    let large = lab(&name, "exec", &["n3", "--", "sh", "-c", &format!("head -c 1M /dev/zero > {file}")])?;
+    assert!(!large.status.success(), "a write to a full disk succeeded");
     lab_ok(&name, "fill", &["--undo", "n3"])?;
     assert!(write("room")?.status.success());
     // The disk's content survives a power failure.
