@@ -24,6 +24,8 @@ WAITING  ?= 0
 # `make build` sets none, so that it shares all compiled crates with the tests and with plain cargo.
 COMMIT = $(shell grep -v Format deploy/release/commit || git describe --always --dirty=+ --abbrev=12 --exclude='*' 2>/dev/null)
 dist release: export SKEP_COMMIT = $(COMMIT)
+# The first seed of `make test-long`, so that each commit simulates other clusters.
+COMMIT_SEED = $(shell echo "$(COMMIT)" | cksum | cut -d ' ' -f 1)
 
 .PHONY: $(shell grep -oE '^[a-z0-9-]+:' Makefile | tr -d :)
 
@@ -71,8 +73,8 @@ demo: announce-demo build ## demonstrate a cluster of three nodes on this machin
 test: announce-test setup-test compile-tests ## run every test but the long ones (root)
 	@$(SCRIPT)/test.sh
 
-test-long: setup-long compile-tests ## run the long tests: more virtual machines, large clusters, upgrades, other web servers (root)
-	@$(SCRIPT)/test.sh long
+test-long: setup-long compile-tests ## run the long tests: more virtual machines, large clusters, upgrades, other web servers, new seeds (root)
+	@$(SCRIPT)/test.sh long; status=$$?; $(MAKE) sim SEED= FROM=$(COMMIT_SEED) SEEDS=20000 && exit $$status
 
 test-full: setup-long ## run `make test`, then `make test-long` (root)
 	$(MAKE) --jobs=1 --keep-going test test-long
@@ -84,8 +86,9 @@ compile-tests: setup-build ## compile all tests, and the binary and image for cl
 	"$(CARGO)" test --workspace --locked --tests --no-run --quiet
 	@$(SCRIPT)/build.sh test-image
 
-sim: setup-build ## simulate whole clusters: SEEDS=1000, or SEED=123 or a script's path for a trace
-	"$(CARGO)" run --profile simulation --locked -p skep-sim -- $(if $(SEED),--trace "$(SEED)",0..$(or $(SEEDS),1000))
+sim: setup-build ## simulate whole clusters: SEEDS=1000 from FROM=0 with THREADS; or SEED=123 or a script's path for a trace
+	"$(CARGO)" run --profile simulation --locked -p skep-sim -- $(if $(THREADS),--threads=$(THREADS)) \
+		$(if $(SEED),--trace --compare "$(SEED)",$(or $(FROM),0)..$$(($(or $(FROM),0) + $(or $(SEEDS),1000))))
 
 sim-raft: setup-build ## simulate the managers' Raft under faults: SEEDS=100, or SEED=123 repeats one
 	SKEP_SIM_SEED="$(SEED)" SKEP_SIM_SEEDS="$(or $(SEEDS),100)" \

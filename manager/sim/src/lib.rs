@@ -18,15 +18,17 @@ mod check;
 mod generate;
 mod managers;
 pub mod script;
+mod search;
 mod show;
 mod shrink;
 mod simulation;
 mod stepper;
 mod world;
 
-pub use check::Violation;
+pub use check::{Coverage, Violation};
 pub use generate::{Feature, generate};
 pub use managers::Log;
+pub use search::{Search, Summary};
 pub use shrink::shrink;
 pub use simulation::{Outcome, RunOptions, run};
 pub use stepper::Stepper;

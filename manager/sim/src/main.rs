@@ -2,23 +2,26 @@
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command line")]
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::error::Error;
+use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use itertools::Itertools as _;
-use skep_sim::{Feature, RunOptions, Violation, generate, run, shrink};
+use skep_sim::{Feature, RunOptions, Search, Violation, generate, run, shrink};
 use strum::VariantArray as _;
 
 const USAGE: &str = "\
-usage: skep-sim [OPTIONS] FROM..TO   run these seeds, and shrink one script for each kind of violation
+usage: skep-sim [OPTIONS] FROM..TO   run these seeds, and shrink one script for each kind of violation;
+                                     print how often each check was evaluated, and each mark was reached
        skep-sim [OPTIONS] SEED       run one seed
        skep-sim [OPTIONS] FILE       run a script
 
   --trace         print each change of the state
-  --compare       compare each plan with that of a new planner
+  --compare       compare each plan with that of a new planner (default: in every 16th seed of a range)
+  --threads=N     run so many seeds at a time (default: one for each CPU)
   --no-shrink     only list the seeds that fail
   --only=TEXT     ignore the violations of a range whose names lack this text
   --with=A,B      use only these features
@@ -30,6 +33,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 struct Arguments {
     target: String,
     options: RunOptions,
+    threads: Option<NonZeroUsize>,
     no_shrink: bool,
     only: String,
     features: Vec<Feature>,
@@ -53,6 +57,7 @@ impl Arguments {
             match argument.split_once('=').unwrap_or((&argument, "")) {
                 ("--trace", "") => parsed.options.trace = true,
                 ("--compare", "") => parsed.options.compare = true,
+                ("--threads", count) => parsed.threads = Some(count.parse()?),
                 ("--no-shrink", "") => parsed.no_shrink = true,
                 ("--only", text) => parsed.only = text.into(),
                 ("--with", list) => parsed.features = list.split(',').map(str::parse).try_collect()?,
@@ -85,27 +90,30 @@ impl Arguments {
     fn search(&self, seeds: Range<u64>) -> Result<bool> {
         // A panic is a violation, and shrinking repeats it many times.
         std::panic::set_hook(Box::new(|_| {}));
-        let (began, mut simulated) = (Instant::now(), Duration::ZERO);
-        let mut failures: BTreeMap<Violation, Vec<u64>> = BTreeMap::new();
-        for seed in seeds.clone() {
-            let outcome = run(&generate(seed, &self.features), RunOptions { trace: false, ..self.options })?;
-            simulated += outcome.elapsed;
-            for violation in
-                outcome.violations.into_iter().filter(|violation| violation.to_string().contains(&self.only))
-            {
-                failures.entry(violation).or_default().push(seed);
-            }
-        }
-        let failed = failures.values().flatten().unique().count();
+        let began = Instant::now();
+        let threads = self.threads.map_or_else(std::thread::available_parallelism, Ok)?;
+        let search = Search { seeds, features: &self.features, compare: self.options.compare, threads };
+        let mut summary = search.run()?;
+        summary.failures.retain(|violation, _| violation.to_string().contains(&self.only));
+
+        println!("{}#", summary.coverage);
+        let failed = summary.failures.values().flatten().unique().count();
+        let (seeds, simulated) = (search.seeds, summary.elapsed);
         println!("# seeds {seeds:?}: {failed} failed; {simulated:.0?} simulated in {:.1?}", began.elapsed());
-        for (violation, seeds) in &mut failures {
-            seeds.sort_by_cached_key(|seed| generate(*seed, &self.features).len());
-            println!("# {violation} in {} seeds, shortest first: {}", seeds.len(), seeds.iter().take(8).join(" "));
-            if !self.no_shrink {
-                let script = shrink(&generate(seeds[0], &self.features), *violation);
-                println!("{}", run(&script, self.options)?.transcript);
-            }
+        for (violation, seeds) in &summary.failures {
+            self.print_failure(*violation, seeds)?;
         }
-        Ok(failures.is_empty())
+        Ok(summary.failures.is_empty())
+    }
+
+    fn print_failure(&self, violation: Violation, seeds: &BTreeSet<u64>) -> Result<()> {
+        let script_of = |seed: u64| generate(seed, &self.features);
+        let seeds = seeds.iter().copied().sorted_by_cached_key(|seed| script_of(*seed).len()).collect_vec();
+        println!("# {violation} in {} seeds, shortest first: {}", seeds.len(), seeds.iter().take(8).join(" "));
+        if !self.no_shrink {
+            let script = shrink(&script_of(seeds[0]), violation);
+            println!("{}", run(&script, RunOptions { compare: true, ..self.options })?.transcript);
+        }
+        Ok(())
     }
 }

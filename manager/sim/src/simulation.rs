@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_proto::time::{NS_PER_SECOND, UnixTime, duration};
 
-use crate::check::{Checkers, ClusterView, Violation};
+use crate::check::{Checkers, ClusterView, Coverage, Violation};
 use crate::managers::{Managers, Refusal};
 use crate::script::{self, MachineEvent, ScriptStep};
 use crate::show::{self, Trace};
@@ -36,6 +36,8 @@ pub struct Outcome {
     pub transcript: String,
     /// The promises that were broken.
     pub violations: BTreeSet<Violation>,
+    /// What was checked and reached.
+    pub coverage: Coverage,
     /// The simulated time.
     pub elapsed: Duration,
 }
@@ -68,15 +70,15 @@ pub fn run(script: &str, options: RunOptions) -> Result<Outcome, script::Error> 
             Ok(Err(refusal)) => simulation.print(format!("refused: {refusal}").lines().take(1)),
             Err(panic) => {
                 let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-                simulation.checkers.violations.add(Violation::Panic, text.unwrap_or_default().replace('\n', " "));
+                simulation.checkers.findings.add(Violation::Panic, text.unwrap_or_default().replace('\n', " "));
                 simulation.print_events();
                 break;
             }
         }
     }
-    let Simulation { transcript, checkers, now, .. } = simulation;
+    let Simulation { transcript, checkers: Checkers { findings, .. }, now, .. } = simulation;
     let transcript = transcript.join("\n") + "\n";
-    Ok(Outcome { transcript, violations: checkers.violations.kinds, elapsed: now.since(START) })
+    Ok(Outcome { transcript, violations: findings.violations, coverage: findings.coverage, elapsed: now.since(START) })
 }
 
 impl Simulation {
@@ -131,7 +133,7 @@ impl Simulation {
                 return;
             }
         }
-        self.checkers.violations.add(Violation::Livelock, "the managers never rest");
+        self.checkers.findings.add(Violation::Livelock, "the managers never rest");
     }
 
     fn settle(&mut self) {
@@ -142,7 +144,7 @@ impl Simulation {
         }
         let (start, mut longest_delay) = (self.now, 0);
         while self.now < start + SETTLE_TIMEOUT + 2 * duration(longest_delay)
-            && !self.checkers.violations.kinds.contains(&Violation::Livelock)
+            && !self.checkers.findings.violations.contains(&Violation::Livelock)
         {
             let delays = self.managers.log.state.specs_of_tasks().filter_map(|(_, spec)| spec.restart().delay_ns);
             longest_delay = delays.fold(longest_delay, i64::max);
@@ -162,7 +164,7 @@ impl Simulation {
         self.world.advance(&mut self.managers, now);
         self.managers.advance(self.options.compare, now);
         if self.managers.leader.has_diverged {
-            self.checkers.violations.add(Violation::PlannersDiffer, "a new planner makes another plan");
+            self.checkers.findings.add(Violation::PlannersDiffer, "a new planner makes another plan");
         }
         self.checkers.after_event(ClusterView::new(&self.world, &self.managers, now));
         self.print_events();
@@ -170,7 +172,7 @@ impl Simulation {
 
     fn print_events(&mut self) {
         let mut events = if self.options.trace { self.trace.changes(&self.managers.log.state) } else { Vec::new() };
-        events.append(&mut self.checkers.violations.messages);
+        events.append(&mut self.checkers.findings.messages);
         let seconds = self.now.since(START).as_secs_f64();
         self.print(events.iter().map(|event| format!("{seconds:.3}s {event}")));
     }

@@ -8,7 +8,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Service, Task, TaskState, UpdateOrder};
 
 use super::view::{has_host_port, is_withdrawn, update_configs};
-use super::{ClusterView, Violation, Violations};
+use super::{ClusterView, Findings, Violation};
 use crate::managers::Commit;
 use crate::script::Behaviour;
 use crate::script::{ScriptStep, UserRequest};
@@ -54,7 +54,7 @@ impl Availability {
         }
     }
 
-    pub(super) fn check_stops(&mut self, commit: &Commit, view: ClusterView<'_>, violations: &mut Violations) {
+    pub(super) fn check_stops(&mut self, commit: &Commit, view: ClusterView<'_>, findings: &mut Findings) {
         for (pid, process) in view.world.processes.iter().enumerate().filter(|(_, process)| process.runs()) {
             if view.state.task(process.task().id()).is_some_and(|task| is_withdrawn(&task))
                 && self.withdrawn.insert(pid)
@@ -62,12 +62,12 @@ impl Availability {
                 && commit.proposed_at > self.placement_changed.max(UnixTime::from_ns(service.revision_ns))
                 && is_voluntary(process, service, view)
             {
-                self.check_stop(pid, service, view, violations);
+                self.check_stop(pid, service, view, findings);
             }
         }
     }
 
-    fn check_stop(&mut self, pid: usize, service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
+    fn check_stop(&mut self, pid: usize, service: &Service, view: ClusterView<'_>, findings: &mut Findings) {
         let process = &view.world.processes[pid];
         let is_evicted = !view.allows(&process.workload.spec, process.node())
             || !view.allows(service.spec().task(), process.node())
@@ -77,14 +77,14 @@ impl Availability {
             && !service.is_global()
             && (has_placed_successor(process, view) || fits_elsewhere(process, service, view));
         if !is_evicted && !is_moved && placed_successors(process, view).any(|task| is_downloading(task, view)) {
-            violations.add(Violation::StoppedBeforeImage, process);
+            findings.add(Violation::StoppedBeforeImage, process);
         }
         let mut others = view.world.processes_of(service).filter(|other| other.task().id != process.task().id);
         let works = |other: &TaskProcess| {
             !other.workload.is_broken() && (other.serves(view.now) || has_just_ended(other, view))
         };
         if !is_evicted && must_start_first(process, service) && !others.any(works) {
-            violations.add(Violation::StoppedFirst, process);
+            findings.add(Violation::StoppedFirst, process);
         }
         self.gaps.push(Gap {
             pid,
@@ -95,21 +95,21 @@ impl Availability {
         });
     }
 
-    pub(super) fn check_gaps(&mut self, view: ClusterView<'_>, violations: &mut Violations) {
+    pub(super) fn check_gaps(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
         self.gaps.retain(|gap| gap.is_open(view));
         let stopped = |gap: &Gap| &view.world.processes[gap.pid];
         for gap in &self.gaps {
             let process = stopped(gap);
             let has_successor = view.world.running().any(|other| other.slot() == process.slot());
             if gap.needs_successor && view.now.since(gap.since) > MAX_GAP && !has_successor {
-                violations.add(Violation::NoSuccessor, format_args!("{process} was stopped {MAX_GAP:?} ago"));
+                findings.add(Violation::NoSuccessor, format_args!("{process} was stopped {MAX_GAP:?} ago"));
             }
             let charged = self.gaps.iter().filter(|gap| gap.needs_budget).map(stopped);
             let charged = charged.filter(|other| other.task().service_id == process.task().service_id);
             let slots =
                 charged.filter(|other| has_placed_successor(other, view)).unique_by(|other| other.slot()).collect_vec();
             if view.service_of(process).is_some_and(|service| slots.len() > budget(service)) {
-                violations.add(Violation::OverBudget, slots.iter().join(", "));
+                findings.add(Violation::OverBudget, slots.iter().join(", "));
             }
         }
     }
@@ -120,7 +120,7 @@ impl Availability {
         new: &TaskProcess,
         earlier: &[TaskProcess],
         view: ClusterView<'_>,
-        violations: &mut Violations,
+        findings: &mut Findings,
     ) {
         let Some(service) = view.service_of(new).filter(|service| new.workload.is_broken() && !service.is_job()) else {
             return;
@@ -141,7 +141,7 @@ impl Availability {
             if *count > budget(service) {
                 let is_restart = old.has_ended_as(End::Killed);
                 let violation = if is_restart { Violation::BrokenRestart } else { Violation::BrokenVersionSpreads };
-                violations.add(violation, format_args!("{new} replaces working task number {count}"));
+                findings.add(violation, format_args!("{new} replaces working task number {count}"));
             }
         }
     }
@@ -175,7 +175,7 @@ fn intent(service: &Service, view: ClusterView<'_>) -> (u64, usize, usize) {
 }
 
 /// A replica that can run anywhere does not wait for a machine that is gone.
-pub(super) fn check_failover(view: ClusterView<'_>, last_intervention: UnixTime, violations: &mut Violations) {
+pub(super) fn check_failover(view: ClusterView<'_>, last_intervention: UnixTime, findings: &mut Findings) {
     let is_movable =
         |task: &Task| task.slot != 0 && view.state.spec_of(task).is_some_and(|spec| spec.container().mounts.is_empty());
     let is_lasting = view.now.since(last_intervention) > MAX_GAP;
@@ -183,7 +183,7 @@ pub(super) fn check_failover(view: ClusterView<'_>, last_intervention: UnixTime,
         if let Some(task) =
             view.state.tasks().find(|task| task.node_id == machine.name && !is_withdrawn(task) && is_movable(task))
         {
-            violations.add(Violation::NoFailover, &task.name);
+            findings.add(Violation::NoFailover, &task.name);
         }
     }
 }

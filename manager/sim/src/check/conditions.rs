@@ -5,7 +5,7 @@ use std::time::Duration;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Condition, ConditionKind as Kind, Service};
 
-use super::{ClusterView, Violation, Violations};
+use super::{ClusterView, Findings, Violation};
 use crate::managers;
 use crate::world::{NodeMachine, TaskProcess};
 
@@ -14,7 +14,7 @@ const LASTING: Duration = Duration::from_secs(15);
 /// A standby takes over within this time, or a condition says why not.
 const FAILOVER_TIME: Duration = Duration::from_secs(30);
 
-pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, violations: &mut Violations) {
+pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, findings: &mut Findings) {
     let since = view.now - LASTING;
     if last_intervention > since {
         return;
@@ -24,7 +24,7 @@ pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, violatio
         conditions.iter().filter(|condition| condition.subject().name == name).map(Condition::kind).collect()
     };
     for machine in view.world.machines.values().filter(|machine| machine.last_event < since) {
-        check_machine(machine, &kinds_of(&machine.name), violations);
+        check_machine(machine, &kinds_of(&machine.name), findings);
     }
     let is_lost = |machine: &NodeMachine| machine.is_unreachable && !machine.reaches_peers();
     for volume in view.state.volumes_with_standby() {
@@ -35,7 +35,7 @@ pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, violatio
             && !volume.services.is_empty()
             && !kinds_of(&volume.id).iter().any(is_excused)
         {
-            violations.add(Violation::NoFailover, format_args!("volume {}", volume.id));
+            findings.add(Violation::NoFailover, format_args!("volume {}", volume.id));
         }
     }
     let has_just_left = |process: &TaskProcess| {
@@ -45,15 +45,15 @@ pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, violatio
         |process: &TaskProcess| process.started < since && !process.has_ended_after(since) && !has_just_left(process);
     for service in view.services().filter(|service| !service.is_job() && service.meta().updated_at() < since) {
         if view.world.is_fault_free_since(since) && view.world.processes_of(service).all(is_steady) {
-            check_service(service, &kinds_of(service.name()), view, violations);
+            check_service(service, &kinds_of(service.name()), view, findings);
         }
     }
 }
 
-fn check_machine(machine: &NodeMachine, kinds: &[Kind], violations: &mut Violations) {
+fn check_machine(machine: &NodeMachine, kinds: &[Kind], findings: &mut Findings) {
     let mut compare = |fault: &str, is_real, is_shown| match (is_real, is_shown) {
-        (true, false) => violations.add(Violation::MissingCondition, format_args!("{} is {fault}", machine.name)),
-        (false, true) => violations.add(Violation::FalseCondition, format_args!("{} is not {fault}", machine.name)),
+        (true, false) => findings.add(Violation::MissingCondition, format_args!("{} is {fault}", machine.name)),
+        (false, true) => findings.add(Violation::FalseCondition, format_args!("{} is not {fault}", machine.name)),
         _ => {}
     };
     compare(
@@ -66,11 +66,11 @@ fn check_machine(machine: &NodeMachine, kinds: &[Kind], violations: &mut Violati
     }
 }
 
-fn check_service(service: &Service, kinds: &[Kind], view: ClusterView<'_>, violations: &mut Violations) {
+fn check_service(service: &Service, kinds: &[Kind], view: ClusterView<'_>, findings: &mut Findings) {
     let (name, wanted) = (service.name(), view.wanted(service));
     let serving = view.world.processes_of(service).filter(|process| process.serves(view.now)).count();
     if serving < wanted && kinds.is_empty() {
-        violations.add(Violation::MissingCondition, format_args!("{serving} of {wanted} tasks of {name} serve"));
+        findings.add(Violation::MissingCondition, format_args!("{serving} of {wanted} tasks of {name} serve"));
     }
     let routers = &view.world.routers;
     let failing: Vec<bool> = routers
@@ -80,10 +80,10 @@ fn check_service(service: &Service, kinds: &[Kind], view: ClusterView<'_>, viola
     let is_visited = routers.entry.as_ref().is_none_or(|entry| view.world.machines.contains_key(entry));
     match kinds.contains(&Kind::RequestsFail) {
         false if is_visited && !failing.is_empty() && !failing.contains(&false) => {
-            violations.add(Violation::MissingCondition, format_args!("all requests of {name} fail"))
+            findings.add(Violation::MissingCondition, format_args!("all requests of {name} fail"))
         }
         true if !failing.contains(&true) => {
-            violations.add(Violation::FalseCondition, format_args!("no request of {name} fails"))
+            findings.add(Violation::FalseCondition, format_args!("no request of {name} fails"))
         }
         _ => {}
     }
@@ -91,6 +91,6 @@ fn check_service(service: &Service, kinds: &[Kind], view: ClusterView<'_>, viola
         wanted > 0 && view.current_processes(service).filter(|process| process.serves(view.now)).count() >= wanted;
     let shortage = kinds.iter().find(|kind| matches!(kind, Kind::Failed | Kind::Degraded | Kind::Starting));
     if let Some(kind) = shortage.filter(|_| is_complete) {
-        violations.add(Violation::FalseCondition, format_args!("{name} is {kind:?}, but all its tasks serve"));
+        findings.add(Violation::FalseCondition, format_args!("{name} is {kind:?}, but all its tasks serve"));
     }
 }

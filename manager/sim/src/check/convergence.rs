@@ -8,7 +8,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateOrder, UpdateState};
 
 use super::view::{has_healthy_program, has_host_port, volume_of};
-use super::{ClusterView, Violation, Violations};
+use super::{ClusterView, Findings, Violation};
 use crate::managers::{Commit, Proposer};
 use crate::script::MEMORY_BYTES;
 use crate::script::{MachineEvent, NETWORK, ScriptStep, UserRequest};
@@ -44,24 +44,24 @@ impl Convergence {
         }
     }
 
-    pub(super) fn check(&self, view: ClusterView<'_>, violations: &mut Violations) {
+    pub(super) fn check(&self, view: ClusterView<'_>, findings: &mut Findings) {
         for volume in view.state.moving_volumes().filter(|_| !self.is_data_in_doubt) {
-            violations.add(Violation::Endless, format_args!("the move of {}", volume.id));
+            findings.add(Violation::Endless, format_args!("the move of {}", volume.id));
         }
         for service in view.state.services().filter(|service| service.removing || service.one_off().is_some()) {
-            violations.add(Violation::Endless, format_args!("the removal of {}", service.name()));
+            findings.add(Violation::Endless, format_args!("the removal of {}", service.name()));
         }
         let deployments = view.state.stacks().flat_map(|stack| &stack.deployments);
         for deployment in deployments.filter(|deployment| deployment.result() == DeploymentResult::Deploying) {
-            violations.add(Violation::Endless, format_args!("the deployment of revision {}", deployment.number));
+            findings.add(Violation::Endless, format_args!("the deployment of revision {}", deployment.number));
         }
         for process in view.world.running().filter(|process| is_unwanted(process, view)) {
-            violations.add(Violation::SurplusTasks, process);
+            findings.add(Violation::SurplusTasks, process);
         }
         for service in view.services().filter(|service| self.can_converge(service, view)) {
             match service.update_status().state() {
-                UpdateState::Paused | UpdateState::RollbackPaused => self.check_pause(service, view, violations),
-                _ => check_service(service, view, violations),
+                UpdateState::Paused | UpdateState::RollbackPaused => self.check_pause(service, view, findings),
+                _ => check_service(service, view, findings),
             }
         }
     }
@@ -71,7 +71,7 @@ impl Convergence {
         &mut self,
         last_intervention: UnixTime,
         view: ClusterView<'_>,
-        violations: &mut Violations,
+        findings: &mut Findings,
     ) {
         let has_just_succeeded = |process: &TaskProcess| {
             process.has_ended_as(End::Succeeded) && process.has_ended_after(view.now - COMMIT_TIME)
@@ -89,7 +89,7 @@ impl Convergence {
                 && service.spec_ns >= deployment.started_ns
                 && self.can_converge(service, view)
             {
-                violations.add(Violation::NeedlessFailure, &deployment.cause);
+                findings.add(Violation::NeedlessFailure, &deployment.cause);
             }
         }
     }
@@ -109,25 +109,25 @@ impl Convergence {
         has_node && has_address && restarts && has_healthy_program(service) && service.yields_to.is_empty()
     }
 
-    fn check_pause(&self, service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
+    fn check_pause(&self, service: &Service, view: ClusterView<'_>, findings: &mut Findings) {
         let began = service.update_status().started_at().min(UnixTime::from_ns(service.spec_ns));
         let was_killed = |process: &TaskProcess| process.has_ended_as(End::Killed) && process.has_ended_after(began);
         let is_excused = self.was_disk_full || self.had_outage || self.is_data_in_doubt;
         if !is_excused && !view.current_processes(service).any(was_killed) {
-            violations.add(Violation::NeedlessPause, service.name());
+            findings.add(Violation::NeedlessPause, service.name());
         }
     }
 }
 
-pub(super) fn check_plan(commit: &Commit, violations: &mut Violations) {
+pub(super) fn check_plan(commit: &Commit, findings: &mut Findings) {
     if commit.was_current && !matches!(commit.proposer, Proposer::Node(_)) {
         for refusal in commit.reply.refusal.iter().chain(&commit.reply.left_out) {
-            violations.add(Violation::RefusedPlan, format_args!("{:?}: {}", commit.proposer, refusal.message));
+            findings.add(Violation::RefusedPlan, format_args!("{:?}: {}", commit.proposer, refusal.message));
         }
     }
 }
 
-fn check_service(service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
+fn check_service(service: &Service, view: ClusterView<'_>, findings: &mut Findings) {
     let (name, wanted) = (service.name(), view.wanted(service));
     let counts = |process: &&TaskProcess| {
         if service.is_job() { process.has_ended_as(End::Succeeded) } else { process.serves(view.now) }
@@ -136,11 +136,11 @@ fn check_service(service: &Service, view: ClusterView<'_>, violations: &mut Viol
     let running = view.world.processes_of(service).filter(|process| process.runs()).count();
     let is_updating = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted);
     if working < wanted && !service.has_run {
-        violations.add(Violation::MissingTasks, format_args!("{name} has {working} of {wanted} tasks of its version"));
+        findings.add(Violation::MissingTasks, format_args!("{name} has {working} of {wanted} tasks of its version"));
     } else if running > wanted && !service.is_global() {
-        violations.add(Violation::SurplusTasks, format_args!("{name} has {running} of {wanted} tasks"));
+        findings.add(Violation::SurplusTasks, format_args!("{name} has {running} of {wanted} tasks"));
     } else if is_updating || service.rebalancing {
-        violations.add(Violation::Endless, format_args!("the replacement of the tasks of {name}"));
+        findings.add(Violation::Endless, format_args!("the replacement of the tasks of {name}"));
     }
 }
 

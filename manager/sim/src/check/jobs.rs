@@ -7,7 +7,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::TaskState;
 
 use super::view::is_withdrawn;
-use super::{ClusterView, Violation, Violations};
+use super::{ClusterView, Findings, Violation};
 use crate::script::{ScriptStep, UserRequest};
 use crate::world::{End, TaskProcess};
 
@@ -38,7 +38,7 @@ impl Jobs {
         self.successes.extend(complete.map(|task| task.id.clone()));
     }
 
-    pub(super) fn check_start(&self, new: &TaskProcess, earlier: &[TaskProcess], violations: &mut Violations) {
+    pub(super) fn check_start(&self, new: &TaskProcess, earlier: &[TaskProcess], findings: &mut Findings) {
         let requested = self.requests.get(&new.workload.service).copied().unwrap_or_default();
         let is_repeated = |old: &TaskProcess| {
             let is_known = self.successes.contains(&old.task().id) || old.task().id == new.task().id;
@@ -49,7 +49,7 @@ impl Jobs {
             .filter(|process| process.has_ended_as(End::Succeeded) && process.slot() == new.slot())
             .any(is_repeated)
         {
-            violations.add(Violation::RepeatedJob, new);
+            findings.add(Violation::RepeatedJob, new);
         }
     }
 }

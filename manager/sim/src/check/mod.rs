@@ -6,24 +6,28 @@
 mod availability;
 mod conditions;
 mod convergence;
+mod coverage;
+mod findings;
 mod jobs;
+mod marks;
 mod requests;
 mod safety;
 mod success;
 mod view;
 
-use std::collections::BTreeSet;
-use std::fmt::Display;
-
 use skep_proto::time::UnixTime;
 
+pub use coverage::Coverage;
+use coverage::Exemption;
+use findings::Findings;
+use marks::Mark;
 pub(crate) use view::ClusterView;
 
 use crate::managers::Commit;
 use crate::script::ScriptStep;
 
 /// A kind of broken promise. Its name begins with that of its checker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::VariantArray)]
 pub enum Violation {
     /// Two processes have a volume that the user has not shared between them.
     #[strum(to_string = "safety/two-writers")]
@@ -117,17 +121,9 @@ pub enum Violation {
     Panic,
 }
 
-/// The first violation of each kind.
-#[derive(Default)]
-pub(crate) struct Violations {
-    pub(crate) kinds: BTreeSet<Violation>,
-    /// The descriptions that are not printed yet.
-    pub(crate) messages: Vec<String>,
-}
-
 #[derive(Default)]
 pub(crate) struct Checkers {
-    pub(crate) violations: Violations,
+    pub(crate) findings: Findings,
     safety: safety::Safety,
     availability: availability::Availability,
     success: success::Success,
@@ -140,14 +136,6 @@ pub(crate) struct Checkers {
     last_intervention: UnixTime,
 }
 
-impl Violations {
-    pub(crate) fn add(&mut self, violation: Violation, details: impl Display) {
-        if self.kinds.insert(violation) {
-            self.messages.push(format!("VIOLATION {violation}: {details}"));
-        }
-    }
-}
-
 impl Checkers {
     pub(crate) fn after_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
         self.safety.note_step(step, view);
@@ -155,12 +143,12 @@ impl Checkers {
         self.convergence.note_step(step);
         self.jobs.note_step(step, view);
         if matches!(step, ScriptStep::Settle) {
-            self.convergence.check(view, &mut self.violations);
+            self.convergence.check(view, &mut self.findings);
         }
         match step {
             ScriptStep::Run(_) | ScriptStep::Settle => {
-                availability::check_failover(view, self.last_intervention, &mut self.violations);
-                conditions::check(view, self.last_intervention, &mut self.violations);
+                availability::check_failover(view, self.last_intervention, &mut self.findings);
+                conditions::check(view, self.last_intervention, &mut self.findings);
             }
             ScriptStep::Show(_) => {}
             _ => self.last_intervention = view.now,
@@ -168,25 +156,27 @@ impl Checkers {
     }
 
     pub(crate) fn after_commit(&mut self, commit: &Commit, view: ClusterView<'_>) {
-        self.safety.note_adoptions(view, &mut self.violations);
+        self.safety.note_adoptions(view, &mut self.findings);
         self.jobs.note_successes(view);
-        self.availability.check_stops(commit, view, &mut self.violations);
-        self.success.check(view, &mut self.violations);
-        self.convergence.check_failures(self.last_intervention, view, &mut self.violations);
-        convergence::check_plan(commit, &mut self.violations);
+        self.availability.check_stops(commit, view, &mut self.findings);
+        self.success.check(view, &mut self.findings);
+        self.convergence.check_failures(self.last_intervention, view, &mut self.findings);
+        convergence::check_plan(commit, &mut self.findings);
+        marks::observe(view, &mut self.findings);
     }
 
     pub(crate) fn after_event(&mut self, view: ClusterView<'_>) {
         let processes = &view.world.processes;
         for (pid, process) in processes.iter().enumerate().skip(self.checked_starts) {
             let earlier = &processes[..pid];
-            self.safety.check_start(process, earlier, view, &mut self.violations);
-            self.availability.check_start(process, earlier, view, &mut self.violations);
-            self.jobs.check_start(process, earlier, &mut self.violations);
+            self.safety.check_start(process, earlier, view, &mut self.findings);
+            self.availability.check_start(process, earlier, view, &mut self.findings);
+            self.jobs.check_start(process, earlier, &mut self.findings);
+            marks::observe_start(process.task(), &mut self.findings);
         }
         self.checked_starts = processes.len();
-        self.availability.check_gaps(view, &mut self.violations);
-        self.requests.check(view, &mut self.violations);
+        self.availability.check_gaps(view, &mut self.findings);
+        self.requests.check(view, &mut self.findings);
     }
 
     /// Checks the starts without a script. All services that exist together may share volumes.
@@ -196,13 +186,13 @@ impl Checkers {
             self.safety.note_specs(view.state.services().map(|service| service.spec().clone()));
         }
         for pid in std::mem::replace(&mut self.checked_starts, processes.len())..processes.len() {
-            self.safety.check_start(&processes[pid], &processes[..pid], view, &mut self.violations);
+            self.safety.check_start(&processes[pid], &processes[..pid], view, &mut self.findings);
         }
     }
 
     pub(crate) fn has_converged(&self, view: ClusterView<'_>) -> bool {
-        let mut violations = Violations::default();
-        self.convergence.check(view, &mut violations);
-        violations.kinds.is_empty()
+        let mut findings = Findings::default();
+        self.convergence.check(view, &mut findings);
+        findings.violations.is_empty()
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_proto::v1::{FailureAction, TrafficState};
 
 use super::view::update_configs;
-use super::{ClusterView, Violation, Violations};
+use super::{ClusterView, Findings, Violation};
 use crate::script::Behaviour;
 use crate::world::TaskProcess;
 
@@ -20,14 +20,14 @@ pub(super) struct RequestCheck {
 }
 
 impl RequestCheck {
-    pub(super) fn check(&mut self, view: ClusterView<'_>, violations: &mut Violations) {
+    pub(super) fn check(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
         let routers = &view.world.routers;
         for (pid, _) in routers.targets.iter().filter(|(_, traffic_state)| *traffic_state == TrafficState::Regular) {
             let process = &view.world.processes[*pid];
             let is_seen = process.workload.program == Behaviour::BrokenPage && routers.entry.is_none();
             let is_bad = is_seen || process.workload.is_broken() || process.workload.program == Behaviour::Leaks;
             if self.admitted.insert(process.workload.image().to_owned()) && is_bad && could_be_compared(process, view) {
-                violations.add(Violation::BadRelease, process);
+                findings.add(Violation::BadRelease, process);
             }
         }
     }

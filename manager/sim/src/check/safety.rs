@@ -9,7 +9,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{MovePhase, ServiceSpec, VolumeMove};
 
 use super::view::volume_of;
-use super::{ClusterView, Violation, Violations};
+use super::{ClusterView, Findings, Violation};
 use crate::script::MEMORY_BYTES;
 use crate::script::{Definition, MachineEvent, ScriptStep, UserRequest};
 use crate::world::{End, TaskProcess, reserved_memory};
@@ -62,7 +62,7 @@ impl Safety {
         self.per_node.extend(spread.filter_map(|spec| volume_of(spec.task())).map(String::from));
     }
 
-    pub(super) fn note_adoptions(&mut self, view: ClusterView<'_>, violations: &mut Violations) {
+    pub(super) fn note_adoptions(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
         for volume in view.state.moving_volumes() {
             let Some(record) =
                 volume.moving.as_ref().filter(|record| record.adopt && record.phase() == MovePhase::Switched)
@@ -74,7 +74,7 @@ impl Safety {
             } else if self.failovers.insert(record.id.clone(), record.clone()).is_none() {
                 let former = &view.world.machines[&record.source_node_id];
                 if former.is_connected() && view.now.since(former.last_event) > Duration::from_secs(5) {
-                    violations.add(Violation::NeedlessFailover, &volume.id);
+                    findings.add(Violation::NeedlessFailover, &volume.id);
                 }
             }
         }
@@ -107,7 +107,7 @@ impl Safety {
         new: &TaskProcess,
         earlier: &[TaskProcess],
         view: ClusterView<'_>,
-        violations: &mut Violations,
+        findings: &mut Findings,
     ) {
         let service = view.service_of(new).filter(|service| service.spec().replicas() == Some(1));
         let is_single = service.is_some_and(|service| new.task().meta().created_ns > service.revision_ns);
@@ -117,24 +117,24 @@ impl Safety {
             earlier.iter().enumerate().filter(|(pid, other)| other.runs() && !self.forgotten.contains(pid))
         {
             if have_same_address(new, other) {
-                violations.add(Violation::SameAddress, format_args!("{new} and {other}"));
+                findings.add(Violation::SameAddress, format_args!("{new} and {other}"));
             }
             if self.are_rival_owners(new, other) {
-                violations.add(Violation::TwoOwners, format_args!("{new} and {other}"));
+                findings.add(Violation::TwoOwners, format_args!("{new} and {other}"));
             }
             if other.node() == new.node() {
                 memory += reserved_memory(&other.workload.spec);
                 if self.are_rival_writers(new, other, is_single) {
-                    violations.add(Violation::TwoWriters, format_args!("{new} and {other}"));
+                    findings.add(Violation::TwoWriters, format_args!("{new} and {other}"));
                 }
             }
         }
         let node = view.state.node_of(new.task());
         let capacity = node.map_or(MEMORY_BYTES, |node| node.description().resources().memory_bytes);
         if memory > capacity {
-            violations.add(Violation::Overbooked, format_args!("{new} makes it {} %", memory * 100 / capacity));
+            findings.add(Violation::Overbooked, format_args!("{new} makes it {} %", memory * 100 / capacity));
         }
-        self.check_data(new, earlier, view, violations);
+        self.check_data(new, earlier, view, findings);
     }
 
     fn are_rival_writers(&self, a: &TaskProcess, b: &TaskProcess, is_single: bool) -> bool {
@@ -145,13 +145,7 @@ impl Safety {
     }
 
     /// A process has to find the writes of the last one that had its data, if the managers know of that one.
-    fn check_data(
-        &self,
-        new: &TaskProcess,
-        earlier: &[TaskProcess],
-        view: ClusterView<'_>,
-        violations: &mut Violations,
-    ) {
+    fn check_data(&self, new: &TaskProcess, earlier: &[TaskProcess], view: ClusterView<'_>, findings: &mut Findings) {
         let Some(volume) = &new.workload.volume else { return };
         // One replica gets the data that one replica has had before, whatever its slot has used in between.
         let is_single = view.service_of(new).is_some_and(|service| service.spec().replicas() == Some(1));
@@ -177,7 +171,7 @@ impl Safety {
         let writes = if was_stopped && !self.was_disk_reset { 2 } else { 1 };
         if new.initial_content.get(&pid).is_none_or(|found| *found < writes) {
             let violation = if new.initial_content.is_empty() { Violation::EmptyData } else { Violation::OlderData };
-            violations.add(violation, format_args!("{new} lacks what {last} wrote to {volume}"));
+            findings.add(violation, format_args!("{new} lacks what {last} wrote to {volume}"));
         }
     }
 }

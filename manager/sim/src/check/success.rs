@@ -8,7 +8,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{DeploymentResult, FailureAction, Service, StackAction, StackDeployment, Task, UpdateState};
 
 use super::view::update_configs;
-use super::{ClusterView, Violation, Violations};
+use super::{ClusterView, Findings, Violation};
 use crate::world::{End, TaskProcess};
 
 /// The monitor time of 5 s, less the time by which a heartbeat can overtake the report of an end.
@@ -24,7 +24,7 @@ pub(super) struct Success {
 }
 
 impl Success {
-    pub(super) fn check(&mut self, view: ClusterView<'_>, violations: &mut Violations) {
+    pub(super) fn check(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
         // During an outage, a version that answers with errors can't be told from one that works.
         if view.world.routers.had_outage {
             return;
@@ -34,15 +34,15 @@ impl Success {
             if !self.services.contains(&key) && is_reported_as_converged(service, view) {
                 self.services.insert(key);
                 if !has_worked(service, view) {
-                    violations.add(Violation::FalseConvergence, service.name());
+                    findings.add(Violation::FalseConvergence, service.name());
                 }
             }
-            check_update(service, view, violations);
+            check_update(service, view, findings);
         }
         for deployment in view.state.stacks().filter_map(|stack| stack.deployments.first()) {
             let is_success = deployment.result() == DeploymentResult::Deployed && deployment.problems.is_empty();
             if is_success && self.deployments.insert(deployment.started_ns) {
-                check_deployment(deployment, view, violations);
+                check_deployment(deployment, view, findings);
             }
         }
     }
@@ -53,7 +53,7 @@ fn is_reported_as_converged(service: &Service, view: ClusterView<'_>) -> bool {
     progress.converged && progress.tasks.iter().all(|task| task.error.is_empty())
 }
 
-fn check_update(service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
+fn check_update(service: &Service, view: ClusterView<'_>, findings: &mut Findings) {
     let update = service.update_status();
     let is_its_task =
         |process: &&TaskProcess| (update.started_ns..update.completed_ns).contains(&process.task().meta().created_ns);
@@ -70,7 +70,7 @@ fn check_update(service: &Service, view: ClusterView<'_>, violations: &mut Viola
         && broken.task().spec_version == service.spec_version
         && !is_no_worse(broken, service, view)
     {
-        violations.add(Violation::FalseCompletion, format_args!("{broken} can't work"));
+        findings.add(Violation::FalseCompletion, format_args!("{broken} can't work"));
     }
 }
 
@@ -90,15 +90,14 @@ fn is_no_worse(new: &TaskProcess, service: &Service, view: ClusterView<'_>) -> b
 }
 
 /// The outcome has to be what the plan has announced.
-fn check_deployment(deployment: &StackDeployment, view: ClusterView<'_>, violations: &mut Violations) {
+fn check_deployment(deployment: &StackDeployment, view: ClusterView<'_>, findings: &mut Findings) {
     for change in &deployment.changes {
         let is_done = match (change.action(), view.services().find(|service| service.name() == change.name)) {
             (StackAction::Remove, service) => service.is_none(),
             (_, service) => service.is_some_and(|service| ignores_failures(service) || has_worked(service, view)),
         };
         if !is_done {
-            violations
-                .add(Violation::FalseDeployment, format_args!("{} of revision {}", change.name, deployment.number));
+            findings.add(Violation::FalseDeployment, format_args!("{} of revision {}", change.name, deployment.number));
         }
     }
 }

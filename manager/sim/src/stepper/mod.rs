@@ -169,9 +169,9 @@ impl Stepper {
 
     fn check_starts(&mut self) {
         self.checkers.check_safety(ClusterView::new(&self.world, &self.managers, self.time()));
-        let found = &self.checkers.violations;
+        let found = &self.checkers.findings;
         let is_about_data = |kind: &Violation| matches!(kind, Violation::EmptyData | Violation::OlderData);
-        assert!(found.kinds.iter().all(is_about_data), "{:#?}", found.messages);
+        assert!(found.violations.iter().all(is_about_data), "{:#?}", found.messages);
         // Here, time can pass between the creation of a sandbox and the start of its process.
         let attachments =
             self.world.machines.values().flat_map(NodeMachine::active_tasks).flat_map(|task| &task.networks);

@@ -1,0 +1,119 @@
+//! Counts what runs have checked and reached, so that a simulator that no longer tests something fails.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use itertools::Itertools as _;
+use strum::VariantArray as _;
+
+use super::{Mark, Violation};
+
+/// So many seeds evaluate each check, and reach each mark that is not rare.
+const SEEDS_FOR_COMMON: u64 = 300;
+/// So many seeds reach each mark.
+const SEEDS_FOR_RARE: u64 = 20_000;
+/// A check that is exempted more often is as good as switched off.
+const MAX_EXEMPTED_PERCENT: u64 = 75;
+
+/// Why a check can't be judged on one occasion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum Exemption {
+    /// A machine that takes part had a fault at that time.
+    MachineFault,
+    /// The database of a service with a host name was down, so its versions could not be told apart.
+    Outage,
+    /// The disk of a machine that takes part was full.
+    FullDisk,
+}
+
+/// The counts of one run, or of many.
+#[derive(Debug, Default)]
+pub struct Coverage {
+    checks: BTreeMap<Violation, Counts>,
+    /// The number of runs that have reached each mark.
+    marks: BTreeMap<Mark, u64>,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    /// The evaluations that have passed or were violated.
+    evaluated: u64,
+    exempted: BTreeMap<Exemption, u64>,
+}
+
+impl Coverage {
+    pub(super) fn count(&mut self, check: Violation, exemption: Option<Exemption>) {
+        let counts = self.checks.entry(check).or_default();
+        match exemption {
+            None => counts.evaluated += 1,
+            Some(reason) => *counts.exempted.entry(reason).or_default() += 1,
+        }
+    }
+
+    pub(super) fn reach(&mut self, mark: Mark) {
+        self.marks.insert(mark, 1);
+    }
+
+    /// Adds the counts of other runs.
+    pub fn merge(&mut self, other: Self) {
+        for (check, added) in other.checks {
+            let counts = self.checks.entry(check).or_default();
+            counts.evaluated += added.evaluated;
+            for (reason, count) in added.exempted {
+                *counts.exempted.entry(reason).or_default() += count;
+            }
+        }
+        for (mark, runs) in other.marks {
+            *self.marks.entry(mark).or_default() += runs;
+        }
+    }
+
+    /// Describes what this number of seeds with all features should have tested, and has not.
+    pub fn gaps(&self, seeds: u64) -> Vec<String> {
+        if seeds < SEEDS_FOR_COMMON {
+            return Vec::new();
+        }
+        let mut gaps = Vec::new();
+        for check in Violation::VARIANTS {
+            match self.checks.get(check).map(Counts::exempted_percent) {
+                None => gaps.push(format!("{check} was never evaluated")),
+                Some(0..=MAX_EXEMPTED_PERCENT) => {}
+                Some(percent) => gaps.push(format!("{check} was exempted in {percent} % of the cases")),
+            }
+        }
+        let expected = Mark::VARIANTS.iter().filter(|mark| seeds >= SEEDS_FOR_RARE || !mark.is_rare());
+        let missed = expected.filter(|mark| !self.marks.contains_key(mark));
+        gaps.extend(missed.map(|mark| format!("{mark} was never reached")));
+        gaps
+    }
+}
+
+impl fmt::Display for Coverage {
+    /// Two tables. Their lines are comments of a script.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "# {:38} {:>10} {:>9}  REASONS", "CHECK", "EVALUATED", "EXEMPTED")?;
+        let none = Counts::default();
+        for check in Violation::VARIANTS {
+            let counts = self.checks.get(check).unwrap_or(&none);
+            let reasons = counts.exempted.iter().map(|(reason, count)| format!("{reason} {count}")).join(", ");
+            let line = format!("# {check:38} {:>10} {:>9}  {reasons}", counts.evaluated, counts.total_exempted());
+            writeln!(f, "{}", line.trim_end())?;
+        }
+        writeln!(f, "#\n# {:38} {:>10}", "MARK", "SEEDS")?;
+        for mark in Mark::VARIANTS {
+            writeln!(f, "# {mark:38} {:>10}", self.marks.get(mark).unwrap_or(&0))?;
+        }
+        Ok(())
+    }
+}
+
+impl Counts {
+    fn total_exempted(&self) -> u64 {
+        self.exempted.values().sum()
+    }
+
+    fn exempted_percent(&self) -> u64 {
+        self.total_exempted() * 100 / (self.evaluated + self.total_exempted())
+    }
+}

@@ -1,0 +1,75 @@
+//! Records how each evaluation of a check ends: passed, violated, or exempted for a named reason.
+//!
+//! ```text
+//! findings
+//!     .check(Violation::NeedlessPause)
+//!     .exempt_if(was_disk_full, Exemption::FullDisk)
+//!     .require(has_failed_process, service.name());
+//! ```
+//!
+//! A checker evaluates a check once for each occasion on which the promise applies, such as a start or a stop. An
+//! exemption is for an occasion on which it applies, but can't be judged.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use super::{Coverage, Exemption, Mark, Violation};
+
+/// What the checkers have found in one run.
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub(crate) violations: BTreeSet<Violation>,
+    /// The descriptions that are not printed yet. Only the first violation of each kind has one.
+    pub(crate) messages: Vec<String>,
+    pub(crate) coverage: Coverage,
+}
+
+/// One evaluation of a check.
+#[must_use = "only `require` records the result"]
+pub(crate) struct Evaluation<'a> {
+    findings: &'a mut Findings,
+    check: Violation,
+    exemption: Option<Exemption>,
+}
+
+impl Findings {
+    /// Begins an evaluation of the check that finds this violation.
+    pub(crate) fn check(&mut self, check: Violation) -> Evaluation<'_> {
+        Evaluation { findings: self, check, exemption: None }
+    }
+
+    /// Notes that the run has reached a situation.
+    pub(crate) fn mark(&mut self, mark: Mark) {
+        self.coverage.reach(mark);
+    }
+
+    pub(crate) fn mark_if(&mut self, is_reached: bool, mark: Mark) {
+        if is_reached {
+            self.mark(mark);
+        }
+    }
+
+    pub(crate) fn add(&mut self, violation: Violation, details: impl Display) {
+        self.check(violation).require(false, details);
+    }
+}
+
+impl Evaluation<'_> {
+    /// Of several reasons, the first one is counted.
+    pub(crate) fn exempt_if(self, applies: bool, reason: Exemption) -> Self {
+        self.exempt_for(applies.then_some(reason))
+    }
+
+    pub(crate) fn exempt_for(self, reason: Option<Exemption>) -> Self {
+        Self { exemption: self.exemption.or(reason), ..self }
+    }
+
+    /// Ends the evaluation. `details` describe the violation.
+    pub(crate) fn require(self, holds: bool, details: impl Display) {
+        let Self { findings, check, exemption } = self;
+        findings.coverage.count(check, exemption);
+        if exemption.is_none() && !holds && findings.violations.insert(check) {
+            findings.messages.push(format!("VIOLATION {check}: {details}"));
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Marks: the rare situations that the seeds have to reach. They are read from the state and the world, so the product
+//! has no hooks for them. A checker that sees such a situation anyway sets its mark with [`Findings::mark`].
+
+use skep_proto::v1::{DeploymentResult, MovePhase, ReplacementCause, ReplacementOrder, Task, UpdateState, VolumeMove};
+
+use super::{ClusterView, Findings};
+
+/// A situation that some seed has to reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum Mark {
+    UpdateCompleted,
+    RollbackByPolicy,
+    RollbackCompleted,
+    RollbackPaused,
+    /// A start-first update found no room for both tasks.
+    OrderEither,
+    Eviction,
+    Rebalancing,
+    Canary,
+    DeploymentFailed,
+    MoveCompleted,
+    MoveFailed,
+    Adoption,
+    FailoverCompleted,
+    /// The primary came back before its standby took over.
+    FailoverCancelled,
+}
+
+impl Mark {
+    /// Whether a few hundred seeds may miss it. That is so below about one seed in thirty.
+    pub(super) fn is_rare(self) -> bool {
+        !matches!(
+            self,
+            Self::UpdateCompleted
+                | Self::RollbackCompleted
+                | Self::Eviction
+                | Self::DeploymentFailed
+                | Self::MoveCompleted
+        )
+    }
+}
+
+/// Sets the marks that the state shows.
+pub(super) fn observe(view: ClusterView<'_>, findings: &mut Findings) {
+    for service in view.services() {
+        match service.update_status().state() {
+            UpdateState::Completed => findings.mark(Mark::UpdateCompleted),
+            UpdateState::RollbackStarted => findings.mark_if(service.failed_revision != 0, Mark::RollbackByPolicy),
+            UpdateState::RollbackCompleted => findings.mark(Mark::RollbackCompleted),
+            UpdateState::RollbackPaused => findings.mark(Mark::RollbackPaused),
+            UpdateState::Unknown | UpdateState::Updating | UpdateState::Paused => {}
+        }
+    }
+    let mut deployments = view.state.stacks().flat_map(|stack| &stack.deployments);
+    let has_failed = deployments.any(|deployment| deployment.result() == DeploymentResult::Failed);
+    findings.mark_if(has_failed, Mark::DeploymentFailed);
+    for record in view.state.volumes().filter_map(|volume| volume.last_move.as_ref()) {
+        findings.mark(of_ended_move(record));
+    }
+}
+
+/// Sets the marks of a task whose process has just started.
+pub(super) fn observe_start(task: &Task, findings: &mut Findings) {
+    findings.mark_if(task.replaces().order() == ReplacementOrder::Either, Mark::OrderEither);
+    findings.mark_if(task.replaces().cause() == ReplacementCause::Eviction, Mark::Eviction);
+    findings.mark_if(task.replaces().cause() == ReplacementCause::Rebalance, Mark::Rebalancing);
+    findings.mark_if(task.is_canary, Mark::Canary);
+}
+
+fn of_ended_move(record: &VolumeMove) -> Mark {
+    match (record.phase() == MovePhase::Done, record.is_failover, record.adopt) {
+        (true, true, _) => Mark::FailoverCompleted,
+        (false, true, _) => Mark::FailoverCancelled,
+        (true, false, true) => Mark::Adoption,
+        (true, false, false) => Mark::MoveCompleted,
+        (false, false, _) => Mark::MoveFailed,
+    }
+}
