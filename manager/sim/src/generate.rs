@@ -45,11 +45,25 @@ pub enum Feature {
     Outages,
     OneOffs,
     Standbys,
+    Managers,
+    Latencies,
+    LongRequests,
+    Clocks,
+    Pauses,
 }
 
 /// Templates by the feature that enables them. `a|b` is one of the alternatives, `;` separates lines, and words in
 /// capitals are replaced by [`Generator::expand`].
 type Templates = [(Feature, &'static str)];
+
+/// What happens before the services are created.
+const SETUP: &Templates = &[
+    (Feature::Managers, "promote n1|promote n1;promote n2|promote n1;promote n2;promote n3"),
+    (Feature::Latencies, "latency NODE LATENCY"),
+    (Feature::Latencies, "peer-latency NODE 5ms|peer-latency NODE 200ms|peer-latency NODE 2s"),
+    (Feature::LongRequests, "requests 100ms|requests 3s|requests 8s|requests 1m"),
+    (Feature::Clocks, "drift n1 DRIFT;drift n2 DRIFT;drift NODE DRIFT"),
+];
 
 const PROGRAMS: &Templates = &[
     (Feature::BrokenImages, "exits|exits|crashes-early|crashes-late|closed|missing"),
@@ -118,6 +132,9 @@ const STEPS: &Templates = &[
     (Feature::Standbys, "power-off NODE;run 30s|partition NODE;PAUSE;STEP;PAUSE;repair NODE|partition NODE;run 30s"),
     (Feature::Standbys, "lose-managers NODE;PAUSE|lose-peers NODE;PAUSE|repair NODE;run 20s|move ledger NODE"),
     (Feature::Standbys, "update db standby=auto|update safe standby=manual|update safe standby=none|recover ledger"),
+    (Feature::Latencies, "latency NODE LATENCY|peer-latency NODE LATENCY|latency NODE 7s;STEP;PAUSE;latency NODE 5ms"),
+    (Feature::Clocks, "clock NODE 3s|clock NODE -3s|clock NODE 50s|clock NODE -50s"),
+    (Feature::Pauses, "pause-daemon NODE;PAUSE;repair NODE|pause-machine NODE;PAUSE;repair NODE|pause-daemon NODE"),
     (Feature::Elections, "elect"),
     (Feature::SlowLog, "delay 50ms|delay 300ms|refuse COUNT"),
     (Feature::LostVolumes, "lose-volumes NODE"),
@@ -168,6 +185,9 @@ impl Generator {
         self.services = self.one_of_each(SERVICES);
         self.services.push("web replicas=COUNT");
         let mut lines = vec![format!("nodes {}", self.nodes)];
+        for step in self.one_of_each(SETUP) {
+            lines.push(self.expand(step));
+        }
         for service in self.services.clone() {
             lines.push(self.expand(&format!("create {service} SETTINGS")));
         }
@@ -192,6 +212,9 @@ impl Generator {
                 "COUNT" => self.expand("1|1|2|3|3|5"),
                 "VOLUME" => self.expand("data|data|data|shard-1|files"),
                 "PAUSE" => self.expand(PAUSES),
+                "LATENCY" => self.expand("5ms|40ms|40ms|200ms|200ms|1s|3s"),
+                // A standby's margin of one second in 15 is enough for a difference of 6 %.
+                "DRIFT" => self.expand("-2|-2|0|2|2"),
                 "STEP" => self.expand_any(STEPS, UPDATES),
                 "IMAGE" => self.image(),
                 "SETTINGS" => self.settings(),

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use itertools::Itertools as _;
 use skep_domain::text::kind_name;
-use skep_proto::v1::{Service, Task};
+use skep_domain::volumes::{Mounters, pair};
+use skep_plan::standby;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Service, Task, Volume};
 use skep_state::State;
 
 use crate::check::ClusterView;
@@ -50,6 +53,7 @@ pub(crate) fn table(table: Listing, view: ClusterView<'_>) -> Vec<String> {
                 .flat_map(|(node, machine)| machine.disk.volumes.iter().map(move |volume| (node, volume)));
             copies.map(|(node, (name, copy))| format!("{name} on {node}: {} writers", copy.content.len())).collect()
         }
+        Listing::Standby => standbys(state, now),
         Listing::Stack => deployments(state).collect(),
         Listing::Status => {
             let conditions = managers::status(state, now);
@@ -84,6 +88,43 @@ fn service(view: ClusterView<'_>, service: &Service) -> String {
     let images = serving.map(|process| process.workload.image()).sorted().join(" ");
     let update = service.update_status.as_ref().map(|update| format!(", update {:?}", update.state()));
     format!("{} serves [{images}]{}", service.name(), update.unwrap_or_default())
+}
+
+/// Times are in seconds before now, so use this only where they do not depend on the planner.
+fn standbys(state: &State, now: UnixTime) -> Vec<String> {
+    let mut lines: Vec<String> = state.volumes().flat_map(|volume| standby_of(state, volume, now)).collect();
+    for (volume, group) in standby::groups(state, &Mounters::new(state)) {
+        let reason = group.map_err(Into::into).and_then(|group| group.require_protection(now)).err();
+        lines.extend(reason.map(|reason| format!("{} unprotected: {reason}", volume.id)));
+    }
+    lines
+}
+
+fn standby_of(state: &State, volume: &Volume, now: UnixTime) -> Vec<String> {
+    let age = |at_ns: i64| format!("{} s ago", now.since(UnixTime::from_ns(at_ns)).as_secs());
+    let (mut lines, record) = (Vec::new(), volume.standby.clone().unwrap_or_default());
+    if let Some(view) = pair::view(state, volume) {
+        let copy = match (view.is_current, view.content_ns) {
+            (true, 0) => "current".to_owned(),
+            (false, 0) => "incomplete".to_owned(),
+            (_, at_ns) => format!("of {}", age(at_ns)),
+        };
+        let lease = match (record.epoch, view.is_automatic) {
+            (_, true) => "fenced",
+            (0, false) => "no epoch",
+            (_, false) => "not fenced yet",
+        };
+        let (name, primary, former) = (&volume.id, &volume.node_id, record.former.keys().join(" "));
+        lines.push(format!("{name} on {primary}, standby [{}], former [{former}]: {copy}, {lease}", view.hostname));
+    }
+    if let Some(moving) = &volume.moving {
+        lines.push(format!("{} moves to {}: {:?}", volume.id, moving.target_node_id, moving.phase()));
+    }
+    if let Some(lost) = volume.last_move.as_ref().and_then(|record| record.lost) {
+        let until = if lost.until_ns == 0 { "an unknown time".to_owned() } else { age(lost.until_ns) };
+        lines.push(format!("{} saved no writes from {} until {until}", volume.id, age(lost.from_ns)));
+    }
+    lines
 }
 
 fn deployments(state: &State) -> impl Iterator<Item = String> {

@@ -8,7 +8,7 @@ use skep_proto::time::{NS_PER_SECOND, UnixTime, duration};
 
 use crate::check::{Checkers, ClusterView, Coverage, Violation};
 use crate::managers::{Managers, Refusal};
-use crate::script::{self, MachineEvent, ScriptStep};
+use crate::script::{self, ScriptStep};
 use crate::show::{self, Trace};
 use crate::world::{NodeMachine, World};
 
@@ -109,6 +109,7 @@ impl Simulation {
                 let machine = self.world.machines.get_mut(name).ok_or("no such machine")?;
                 machine.apply(*event, &mut self.world.processes, now);
             }
+            ScriptStep::World(change) => self.world.change(change, now)?,
             ScriptStep::Elect => self.managers.elect(now),
             ScriptStep::Delay(delay) => self.managers.log.delay = *delay,
             ScriptStep::Refuse(count) => self.managers.log.refusals = *count,
@@ -139,9 +140,7 @@ impl Simulation {
     fn settle(&mut self) {
         (self.managers.log.delay, self.managers.log.refusals) = (Duration::ZERO, 0);
         self.world.routers.outage = None;
-        for machine in self.world.machines.values_mut() {
-            machine.apply(MachineEvent::Repair, &mut self.world.processes, self.now);
-        }
+        self.world.repair(self.now);
         let (start, mut longest_delay) = (self.now, 0);
         while self.now < start + SETTLE_TIMEOUT + 2 * duration(longest_delay)
             && !self.checkers.findings.violations.contains(&Violation::Livelock)

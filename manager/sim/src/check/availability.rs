@@ -98,10 +98,11 @@ impl Availability {
     pub(super) fn check_gaps(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
         self.gaps.retain(|gap| gap.is_open(view));
         let stopped = |gap: &Gap| &view.world.processes[gap.pid];
+        let drain_time = view.world.routers.drain_time();
         for gap in &self.gaps {
             let process = stopped(gap);
             let has_successor = view.world.running().any(|other| other.slot() == process.slot());
-            if gap.needs_successor && view.now.since(gap.since) > MAX_GAP && !has_successor {
+            if gap.needs_successor && view.now.since(gap.since) > MAX_GAP + drain_time && !has_successor {
                 findings.add(Violation::NoSuccessor, format_args!("{process} was stopped {MAX_GAP:?} ago"));
             }
             let charged = self.gaps.iter().filter(|gap| gap.needs_budget).map(stopped);

@@ -38,8 +38,9 @@ pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, findings
             findings.add(Violation::NoFailover, format_args!("volume {}", volume.id));
         }
     }
+    let drain_start = since - view.world.routers.drain_time();
     let has_just_left = |process: &TaskProcess| {
-        view.state.task(process.task().id()).is_some_and(|task| process.runs() && task.deregistered_at() > since)
+        view.state.task(process.task().id()).is_some_and(|task| process.runs() && task.deregistered_at() > drain_start)
     };
     let is_steady =
         |process: &TaskProcess| process.started < since && !process.has_ended_after(since) && !has_just_left(process);
@@ -59,7 +60,7 @@ fn check_machine(machine: &NodeMachine, kinds: &[Kind], findings: &mut Findings)
     compare(
         "absent",
         !machine.is_connected(),
-        kinds.iter().any(|kind| matches!(kind, Kind::Down | Kind::Disconnected)),
+        kinds.iter().any(|kind| matches!(kind, Kind::Down | Kind::Disconnected | Kind::Slow)),
     );
     if machine.is_connected() {
         compare("full", machine.disk.is_full, kinds.contains(&Kind::DiskFull));

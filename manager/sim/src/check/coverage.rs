@@ -21,6 +21,8 @@ const MAX_EXEMPTED_PERCENT: u64 = 75;
 pub(crate) enum Exemption {
     /// A machine that takes part had a fault at that time.
     MachineFault,
+    /// The managers had returned to a backup, and did not know what had happened since.
+    Restore,
     /// The database of a service with a host name was down, so its versions could not be told apart.
     Outage,
     /// The disk of a machine that takes part was full.

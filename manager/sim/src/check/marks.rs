@@ -25,6 +25,11 @@ pub(crate) enum Mark {
     FailoverCompleted,
     /// The primary came back before its standby took over.
     FailoverCancelled,
+    FailoverWithWrongClock,
+    /// A task was stopped because a balancer did not acknowledge in time.
+    BalancerTimeout,
+    /// A task was stopped because a request did not end in time.
+    DrainTimeout,
 }
 
 impl Mark {

@@ -12,6 +12,8 @@ mod jobs;
 mod marks;
 mod requests;
 mod safety;
+mod standby;
+mod stops;
 mod success;
 mod view;
 
@@ -35,6 +37,24 @@ pub enum Violation {
     /// After a failover, processes on two machines have the volume.
     #[strum(to_string = "safety/two-owners")]
     TwoOwners,
+    /// After a failover, a process could still start with the copy of the former primary.
+    #[strum(to_string = "standby/unfenced")]
+    Unfenced,
+    /// A fence kills a process whose node has reached the managers all the time.
+    #[strum(to_string = "standby/needless-fence")]
+    NeedlessFence,
+    /// A standby that takes over has lost other writes than the managers say.
+    #[strum(to_string = "standby/false-lost-writes")]
+    FalseLostWrites,
+    /// A copy that is far behind takes over without a command.
+    #[strum(to_string = "standby/outdated-failover")]
+    OutdatedFailover,
+    /// A copy is older than users are told, or a primary that counts as fenced needs no lease.
+    #[strum(to_string = "standby/false-protection")]
+    FalseProtection,
+    /// A copy is far behind, and no condition says so.
+    #[strum(to_string = "standby/silently-unprotected")]
+    SilentlyUnprotected,
     /// A standby takes over from a machine that works.
     #[strum(to_string = "safety/needless-failover")]
     NeedlessFailover,
@@ -116,6 +136,12 @@ pub enum Violation {
     /// A bad release gets requests that nothing repeats, although a version that works runs beside it.
     #[strum(to_string = "requests/bad-release")]
     BadRelease,
+    /// A process gets its stop signal while a balancer still sends it new requests.
+    #[strum(to_string = "stops/in-service")]
+    StoppedInService,
+    /// A process gets its stop signal while a router waits for its answer.
+    #[strum(to_string = "stops/cut-request")]
+    CutRequest,
     /// An assertion has failed.
     #[strum(to_string = "panic")]
     Panic,
@@ -130,6 +156,8 @@ pub(crate) struct Checkers {
     convergence: convergence::Convergence,
     jobs: jobs::Jobs,
     requests: requests::RequestCheck,
+    stops: stops::Stops,
+    standbys: standby::Standbys,
     /// The number of processes whose start was checked.
     checked_starts: usize,
     /// The time of the last request or fault.
@@ -142,12 +170,15 @@ impl Checkers {
         self.availability.note_step(step, view);
         self.convergence.note_step(step);
         self.jobs.note_step(step, view);
+        self.stops.note_step(step, view.now);
+        self.standbys.note_step(step, view);
         if matches!(step, ScriptStep::Settle) {
             self.convergence.check(view, &mut self.findings);
         }
         match step {
             ScriptStep::Run(_) | ScriptStep::Settle => {
                 availability::check_failover(view, self.last_intervention, &mut self.findings);
+                self.standbys.check_claims(self.last_intervention, view, &mut self.findings);
                 conditions::check(view, self.last_intervention, &mut self.findings);
             }
             ScriptStep::Show(_) => {}
@@ -158,6 +189,8 @@ impl Checkers {
     pub(crate) fn after_commit(&mut self, commit: &Commit, view: ClusterView<'_>) {
         self.safety.note_adoptions(view, &mut self.findings);
         self.jobs.note_successes(view);
+        self.stops.note_withdrawals(commit, view);
+        self.standbys.check_promotions(view, &mut self.findings);
         self.availability.check_stops(commit, view, &mut self.findings);
         self.success.check(view, &mut self.findings);
         self.convergence.check_failures(self.last_intervention, view, &mut self.findings);
@@ -177,6 +210,8 @@ impl Checkers {
         self.checked_starts = processes.len();
         self.availability.check_gaps(view, &mut self.findings);
         self.requests.check(view, &mut self.findings);
+        self.stops.check(view, &mut self.findings);
+        self.standbys.check_fences(view, &mut self.findings);
     }
 
     /// Checks the starts without a script. All services that exist together may share volumes.

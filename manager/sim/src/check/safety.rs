@@ -87,10 +87,11 @@ impl Safety {
     }
 
     /// Whether the managers have reported the loss of what a process wrote at some moment.
-    fn is_reported_lost(&self, process: &TaskProcess, at: UnixTime) -> bool {
-        self.failovers_of(process)
-            .filter_map(|record| record.lost)
-            .any(|lost| (lost.from_ns..lost.until_ns).contains(&at.as_ns()))
+    fn is_reported_lost(&self, process: &TaskProcess, at: UnixTime, view: ClusterView<'_>) -> bool {
+        self.failovers_of(process).any(|record| {
+            let clock = view.world.machines[&record.target_node_id].clock;
+            record.lost.is_some_and(|lost| (clock.earliest(lost.from_ns)..clock.latest(lost.until_ns)).contains(&at))
+        })
     }
 
     /// Whether only failovers have chosen among the copies of the volume that two processes have.
@@ -160,13 +161,13 @@ impl Safety {
             .iter()
             .enumerate()
             .skip(adopted.max(forgotten))
-            .filter(|(_, other)| !self.is_reported_lost(other, other.started));
+            .filter(|(_, other)| !self.is_reported_lost(other, other.started, view));
         let Some((pid, last)) = writers.rfind(|(pid, other)| other.is_reported && had_same_data(pid, other)) else {
             return;
         };
         let was_stopped = last
             .end
-            .is_some_and(|(at, end)| end == End::Stopped && at < new.started && !self.is_reported_lost(last, at));
+            .is_some_and(|(at, end)| end == End::Stopped && at < new.started && !self.is_reported_lost(last, at, view));
         // Managers learn of starts, and not of each write. So they can't notice a reset to a moment of the last run.
         let writes = if was_stopped && !self.was_disk_reset { 2 } else { 1 };
         if new.initial_content.get(&pid).is_none_or(|found| *found < writes) {

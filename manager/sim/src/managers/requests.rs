@@ -6,7 +6,7 @@ use skep_plan::moves::{self, MoveMode};
 use skep_plan::rebalance;
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
-use skep_proto::v1::{Action, Availability, DeployStackRequest, Node, Service, StackDocument};
+use skep_proto::v1::{Action, Availability, DeployStackRequest, ManagerInfo, Node, Role, Service, StackDocument};
 use skep_stacks::stack;
 use skep_state::State;
 
@@ -47,6 +47,7 @@ impl Managers {
             UserRequest::Deploy(services) => self.deploy(Some(services), now)?,
             UserRequest::Revert => self.deploy(None, now)?,
             UserRequest::Node(update, name) => update_node(state, name, *update)?,
+            UserRequest::Promote(name) => vec![Action::put(promoted(state, node(state, name)?))],
             UserRequest::Evacuate(name) => match moves::start_drain(state, &node(state, name)?, &[], false, &id, now) {
                 (actions, _) if actions.is_empty() => update_node(state, name, NodeUpdate::Drain)?,
                 (actions, _) => actions,
@@ -97,6 +98,14 @@ fn update_node(state: &State, name: &str, update: NodeUpdate) -> Result<Vec<Acti
         NodeUpdate::Label => labels.extend([(NODE_LABEL.into(), "yes".into())]),
     }
     Ok(vec![Action::put(Node { spec: Some(validate::node(state, &old, spec)?), ..old })])
+}
+
+fn promoted(state: &State, mut node: Node) -> Node {
+    node.spec.get_or_insert_default().set_role(Role::Manager);
+    node.set_certificate_role(Role::Manager);
+    let raft_id = state.managers().count() as u64 + 1;
+    node.manager.get_or_insert(ManagerInfo { raft_id, ..ManagerInfo::default() });
+    node
 }
 
 fn service(state: &State, name: &str) -> Result<Service, Refusal> {

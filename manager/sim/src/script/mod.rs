@@ -15,6 +15,7 @@
 
 mod behaviour;
 mod setting;
+mod world;
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -24,6 +25,7 @@ use strum::EnumString;
 pub(crate) use behaviour::Behaviour;
 pub use setting::{Definition, Setting};
 pub(crate) use setting::{MEMORY_BYTES, NETWORK, NODE_LABEL};
+pub use world::{Timing, WorldChange};
 
 /// A part of a script that has no meaning.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +55,8 @@ pub enum ScriptStep {
     Kill(String, u64),
     /// `partition n2`
     Machine(MachineEvent, String),
+    /// `latency n2 200ms`
+    World(WorldChange),
     /// `elect`: another manager leads, and the proposals in progress are lost.
     Elect,
     /// `delay 200ms`: the time from a proposal to its commit.
@@ -94,6 +98,8 @@ pub enum UserRequest {
     Adopt(String, String),
     /// `recover data`: continues with the newest copy on a node. The simulation has no repositories.
     Recover(String),
+    /// `promote n2`: the node counts as a manager. The log does not depend on its machine.
+    Promote(String),
 }
 
 /// A change of the specification of a node.
@@ -118,6 +124,10 @@ pub enum MachineEvent {
     PowerOff,
     /// Its processes run on without supervision.
     StopDaemon,
+    /// Its daemon gets `SIGSTOP`.
+    PauseDaemon,
+    /// The whole machine is paused. Its clocks catch up when it resumes.
+    PauseMachine,
     /// It reaches no other machine.
     Partition,
     /// It reaches only its standbys, and the primaries of its standby copies.
@@ -134,6 +144,8 @@ pub enum MachineEvent {
     LoseVolumes,
     /// From now on it reports space for only one more volume.
     ShrinkDisk,
+    /// From now on it can be neither primary nor standby. Use it before the machine has volumes.
+    RemoveBtrfs,
     /// Its disk is saved.
     Snapshot,
     /// It restarts with the last snapshot of its disk.
@@ -150,6 +162,8 @@ pub enum Listing {
     Services,
     /// The volumes on the disks.
     Volumes,
+    /// What users learn about standby copies.
+    Standby,
     /// The results of the stack's deployments.
     Stack,
     /// The conditions.
@@ -161,6 +175,9 @@ impl FromStr for ScriptStep {
 
     fn from_str(line: &str) -> Result<Self, Error> {
         let words: Vec<&str> = line.split_whitespace().collect();
+        if let Some(change) = WorldChange::parse(&words)? {
+            return Ok(Self::World(change));
+        }
         Ok(match words[..] {
             ["nodes", count] => Self::Nodes(parse(count)?),
             ["run", time] => Self::Run(duration(time)?),
@@ -198,6 +215,7 @@ impl UserRequest {
             ["move", volume, node] => Self::Move(volume.into(), node.into()),
             ["adopt", volume, node] => Self::Adopt(volume.into(), node.into()),
             ["recover", volume] => Self::Recover(volume.into()),
+            ["promote", node] => Self::Promote(node.into()),
             [update, node] => Self::Node(parse(update)?, node.into()),
             _ => return Err(Error(words.join(" "))),
         })

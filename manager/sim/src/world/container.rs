@@ -110,6 +110,7 @@ impl TaskRunner {
                     let is_new = !host.disk.volumes.contains_key(volume);
                     ready!(host.disk.mount(volume, host.claims, host.now))?;
                     if is_new
+                        && !host.disk.lacks_btrfs
                         && self.workload.spec.container().mounts.iter().any(|mount| mount.wanted_failover().is_some())
                         && host.claims.iter().any(|claim| claim.name == *volume && claim.named)
                     {
@@ -171,6 +172,7 @@ impl TaskRunner {
         host.processes.push(TaskProcess {
             workload,
             started: host.now,
+            signalled: None,
             end: None,
             initial_content,
             is_reported: false,
@@ -206,6 +208,9 @@ impl TaskRunner {
 
     fn stop(&mut self, host: &mut Host<'_>) -> Poll<()> {
         self.lifecycle.stopping();
+        if let Some(pid) = self.pid {
+            host.processes[pid].signalled.get_or_insert(host.now);
+        }
         ready!(self.sleep(self.workload.program.reaction_time(), host.now));
         if let Some(pid) = self.pid {
             host.disk.write(self.workload.volume.as_deref(), pid, host.now);

@@ -17,6 +17,7 @@ pub(crate) type Content = BTreeMap<usize, u32>;
 pub(crate) struct Disk {
     pub(super) serial_number: u64,
     pub(crate) is_full: bool,
+    pub(crate) lacks_btrfs: bool,
     pub(super) free_bytes: Option<u64>,
     pub(crate) volumes: BTreeMap<String, VolumeCopy>,
     /// The volumes that no container may mount until their move has ended.
@@ -39,9 +40,10 @@ pub(crate) struct Disk {
 pub(crate) struct VolumeCopy {
     pub(crate) content: Content,
     pub(super) data_version: Option<DataVersion>,
-    pub(super) subvolume: String,
-    /// The epoch, and the deadline.
-    pub(super) lease: Option<(i64, UnixTime)>,
+    /// Empty: it is a plain directory.
+    pub(crate) subvolume: String,
+    /// The epoch, and the deadline in true time.
+    pub(crate) lease: Option<(i64, UnixTime)>,
     created: UnixTime,
     changed: UnixTime,
 }
@@ -111,8 +113,17 @@ impl Disk {
         }
     }
 
-    pub(super) fn lacks_lease(&self, name: &str, now: UnixTime) -> bool {
+    pub(crate) fn lacks_lease(&self, name: &str, now: UnixTime) -> bool {
         self.volumes.get(name).and_then(|volume| volume.lease).is_some_and(|(_, deadline)| deadline <= now)
+    }
+
+    pub(super) fn is_in_subvolume(&self, name: &str) -> bool {
+        self.volumes.get(name).is_some_and(|volume| !volume.subvolume.is_empty())
+    }
+
+    /// When the snapshot in a standby copy was taken, in true time. `None`: the copy is not complete.
+    pub(crate) fn snapshot_time(&self, standby_id: &str) -> Option<UnixTime> {
+        self.standbys.get(standby_id)?.taken
     }
 
     fn new_identity(&self, now: UnixTime) -> u64 {

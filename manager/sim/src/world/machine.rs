@@ -1,6 +1,7 @@
 //! A machine with its daemon, and the faults of both.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use skep_lifecycle::{Command, Exclusive};
 use skep_proto::id::OwnedTaskId;
@@ -8,6 +9,8 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeAssignment, PortAnswer};
 
 use super::TaskProcess;
+use super::balancer::Balancer;
+use super::clock::Clock;
 use super::container::{Host, TaskRunner};
 use super::disk::Disk;
 use super::moves::Transfer;
@@ -16,13 +19,39 @@ use super::session::Session;
 use super::standby::StandbyMemory;
 use crate::script::MachineEvent;
 
+/// A longer latency is a fault. With a shorter one, all promises about times hold.
+const MAX_NORMAL_LATENCY: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Daemon {
+    #[default]
+    Running,
+    /// It keeps its memory and its sockets.
+    Paused,
+    Stopped,
+}
+
 #[derive(Default)]
 pub(crate) struct NodeMachine {
     pub(crate) name: String,
     pub(crate) disk: Disk,
-    /// When the last [`MachineEvent`] happened.
+    pub(crate) clock: Clock,
+    pub(crate) balancer: Balancer,
+    /// When the last [`MachineEvent`] happened, or the machine was last slow.
     pub(crate) last_event: UnixTime,
-    pub(super) is_daemon_stopped: bool,
+    /// When it last had a latency that is a fault.
+    pub(crate) last_slow: UnixTime,
+    pub(super) daemon: Daemon,
+    /// Since when the whole machine is paused. Its clocks catch up when it resumes.
+    pub(super) paused_since: Option<UnixTime>,
+    /// The time of a message to or from the managers.
+    pub(super) latency: Duration,
+    /// What this machine adds to the time of a message to or from another one.
+    pub(super) peer_latency: Duration,
+    /// Whether its daemon has got assignments since it started.
+    pub(crate) is_confirmed: bool,
+    /// Since when it has had a session without a break.
+    pub(crate) connected_since: Option<UnixTime>,
     pub(crate) is_unreachable: bool,
     /// Whether it reaches its standbys and their primaries, if that differs from the rest.
     peers: Option<bool>,
@@ -44,28 +73,46 @@ impl NodeMachine {
     }
 
     pub(crate) fn is_connected(&self) -> bool {
-        !self.is_daemon_stopped && !self.is_unreachable
+        self.daemon == Daemon::Running && !self.is_unreachable
     }
 
     pub(crate) fn reaches_peers(&self) -> bool {
-        !self.is_daemon_stopped && self.peers.unwrap_or(!self.is_unreachable)
+        self.daemon == Daemon::Running && self.has_peer_network()
+    }
+
+    /// Whether its kernel exchanges packets with other nodes.
+    pub(crate) fn has_peer_network(&self) -> bool {
+        self.paused_since.is_none() && self.peers.unwrap_or(!self.is_unreachable)
+    }
+
+    pub(crate) fn is_slow(&self) -> bool {
+        self.latency.max(self.peer_latency) > MAX_NORMAL_LATENCY
     }
 
     /// What a manager finds if it probes the machine while it is not connected.
     pub(super) fn port_answer(&self) -> PortAnswer {
-        if self.is_unreachable { PortAnswer::None } else { PortAnswer::Refused }
+        match self.daemon {
+            _ if self.is_unreachable => PortAnswer::None,
+            Daemon::Running | Daemon::Paused => PortAnswer::Accepted,
+            Daemon::Stopped => PortAnswer::Refused,
+        }
     }
 
     pub(crate) fn apply(&mut self, event: MachineEvent, processes: &mut [TaskProcess], now: UnixTime) {
         match event {
             MachineEvent::PowerOff => {
                 self.lose_power(processes, now);
-                (self.is_daemon_stopped, self.is_unreachable) = (true, true);
+                (self.daemon, self.is_unreachable, self.peers) = (Daemon::Stopped, true, None);
             }
             MachineEvent::StopDaemon => {
-                self.is_daemon_stopped = true;
-                self.transfers.clear();
-                self.standby = StandbyMemory::default();
+                self.daemon = Daemon::Stopped;
+                self.lose_memory();
+            }
+            MachineEvent::PauseDaemon | MachineEvent::PauseMachine if self.daemon == Daemon::Stopped => return,
+            MachineEvent::PauseDaemon => self.daemon = Daemon::Paused,
+            MachineEvent::PauseMachine => {
+                (self.daemon, self.is_unreachable) = (Daemon::Paused, true);
+                self.paused_since.get_or_insert(now);
             }
             MachineEvent::Partition => (self.is_unreachable, self.peers) = (true, None),
             MachineEvent::LoseManagers => (self.is_unreachable, self.peers) = (true, Some(true)),
@@ -73,8 +120,8 @@ impl NodeMachine {
             MachineEvent::FillDisk => self.disk.is_full = true,
             MachineEvent::Repair if self.is_connected() && self.reaches_peers() && !self.disk.is_full => return,
             MachineEvent::Repair => {
-                self.peers = None;
-                (self.is_daemon_stopped, self.is_unreachable, self.disk.is_full) = (false, false, false);
+                (self.peers, self.paused_since) = (None, None);
+                (self.daemon, self.is_unreachable, self.disk.is_full) = (Daemon::Running, false, false);
             }
             MachineEvent::Reboot => self.lose_power(processes, now),
             MachineEvent::LoseVolumes => {
@@ -83,6 +130,7 @@ impl NodeMachine {
                 self.disk.frozen.clear();
             }
             MachineEvent::ShrinkDisk => self.disk.free_bytes = Some(1 << 20),
+            MachineEvent::RemoveBtrfs => self.disk.lacks_btrfs = true,
             MachineEvent::Snapshot => self.snapshot = Some(self.disk.clone()),
             MachineEvent::Reset => {
                 let Some(snapshot) = self.snapshot.clone() else { return };
@@ -97,9 +145,14 @@ impl NodeMachine {
         self.containers.values_mut().for_each(|container| container.lose_power(processes, now));
         self.reservations.clear();
         self.disk.volumes.values_mut().flat_map(|volume| &mut volume.lease).for_each(|lease| lease.1 = now);
+        self.balancer = Balancer::default();
+        self.lose_memory();
+    }
+
+    fn lose_memory(&mut self) {
         self.transfers.clear();
         self.standby = StandbyMemory::default();
-        self.session = None;
+        (self.session, self.connected_since, self.is_confirmed) = (None, None, false);
     }
 
     /// Ends the processes whose time is over, and lets the daemon work until all containers wait.
@@ -108,7 +161,10 @@ impl NodeMachine {
             let process = &mut processes[pid];
             process.end = process.end.or(process.natural_end().filter(|(at, _)| *at <= now));
         }
-        if self.is_daemon_stopped {
+        if self.is_slow() {
+            (self.last_slow, self.last_event) = (now, now);
+        }
+        if self.daemon != Daemon::Running {
             return;
         }
         let claims = &self.assignment.volumes;
@@ -132,7 +188,9 @@ impl NodeMachine {
         let passes = self.transfers.values().filter_map(|transfer| transfer.pass_end);
         let leases = self.disk.volumes.values().filter_map(|volume| Some(volume.lease?.1));
         ends.chain(leases)
-            .chain(self.standby.next_request)
+            .chain(self.standby.timers())
+            .chain(self.session.iter().flat_map(Session::timers))
+            .chain(self.balancer.timers())
             .chain(commands)
             .chain(passes)
             .chain(self.disk.images.values().copied())

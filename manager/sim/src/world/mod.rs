@@ -1,6 +1,9 @@
 //! What really happens, whatever the managers believe. Managers run on none of these machines.
 
+mod balancer;
+mod call;
 mod clients;
+mod clock;
 mod container;
 mod disk;
 mod machine;
@@ -12,18 +15,21 @@ mod standby;
 mod steps;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::Service;
 
 use clients::Clients;
 pub(crate) use disk::Content;
-pub(crate) use machine::NodeMachine;
+pub(crate) use machine::{Daemon, NodeMachine};
 pub(crate) use process::{End, SlotId, TaskProcess, Workload, reserved_memory};
+pub(crate) use routers::DRAIN_TIMEOUT;
 use routers::Routers;
 pub use steps::ImageFault;
 
-use crate::managers::Managers;
+use crate::managers::{Managers, Refusal};
+use crate::script::{MachineEvent, Timing, WorldChange};
 
 #[derive(Default)]
 pub(crate) struct World {
@@ -40,9 +46,9 @@ impl World {
     pub(crate) fn advance(&mut self, managers: &mut Managers, now: UnixTime) {
         self.routers.follow(&managers.log, &self.processes, now);
         for machine in self.machines.values_mut() {
-            session::receive(machine, managers, now);
+            session::receive(machine, managers, self.routers.request_time_at(&machine.name), now);
             standby::fence(machine, &mut self.processes, now);
-            if machine.is_connected() {
+            if machine.is_confirmed && machine.daemon == Daemon::Running {
                 standby::apply_orders(machine, &self.processes, now);
             }
             machine.advance(&mut self.processes, &self.routers, now);
@@ -61,6 +67,30 @@ impl World {
             .values()
             .flat_map(|machine| machine.timers(&self.processes))
             .chain([self.clients.period_end, self.routers.next_tick])
+    }
+
+    pub(crate) fn change(&mut self, change: &WorldChange, now: UnixTime) -> Result<(), Refusal> {
+        match change {
+            WorldChange::RequestTime(time) => self.routers.request_time = *time,
+            WorldChange::Machine(name, timing) => {
+                let machine = self.machines.get_mut(name).ok_or("no such machine")?;
+                match *timing {
+                    Timing::Latency(time) => machine.latency = time,
+                    Timing::PeerLatency(time) => machine.peer_latency = time,
+                    Timing::Drift(percent) => machine.clock.set_drift(percent, now),
+                    Timing::ClockOffset(offset_ns) => machine.clock.set_offset(offset_ns),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the faults of all machines and networks. Clocks stay wrong.
+    pub(crate) fn repair(&mut self, now: UnixTime) {
+        for machine in self.machines.values_mut() {
+            machine.apply(MachineEvent::Repair, &mut self.processes, now);
+            (machine.latency, machine.peer_latency) = (Duration::ZERO, Duration::ZERO);
+        }
     }
 
     pub(crate) fn kill(&mut self, service: &str, slot: u64, now: UnixTime) {

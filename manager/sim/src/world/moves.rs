@@ -11,12 +11,22 @@ use super::disk::{Disk, Error};
 use super::{NodeMachine, TaskProcess, standby};
 
 const PASS_TIME: Duration = Duration::from_secs(1);
+/// How often a standby that is to take over looks whether the lease has ended.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A move to this machine.
 #[derive(Default)]
 pub(super) struct Transfer {
     report: MoveReport,
     pub(super) pass_end: Option<UnixTime>,
+}
+
+#[derive(Clone, Copy)]
+struct PassTimes {
+    now: UnixTime,
+    /// By the clock of the target.
+    wall: UnixTime,
+    length: Duration,
 }
 
 /// Carries out the orders that need only the machine's own disk.
@@ -51,9 +61,11 @@ pub(super) fn advance(machines: &mut BTreeMap<String, NodeMachine>, processes: &
         let mut twin = NodeMachine::new(name.clone());
         twin.disk = target.disk.clone();
         let source = if order.peer_node_id == name { Some(&twin) } else { source };
+        let round_trip = 2 * source.map_or(Duration::ZERO, |source| source.peer_latency + target.peer_latency);
+        let times = PassTimes { now, wall: target.clock.wall(now), length: PASS_TIME + round_trip };
         let transfer = target.transfers.entry(order.id.clone()).or_default();
         transfer.report.lost = transfer.report.lost.or(lost);
-        if let Poll::Ready(Err(error)) = transfer.advance(&order, &mut target.disk, source, processes, now) {
+        if let Poll::Ready(Err(error)) = transfer.advance(&order, &mut target.disk, source, processes, times) {
             transfer.report.error = error.to_string();
         }
         machines.insert(name, target);
@@ -74,7 +86,7 @@ impl Transfer {
         disk: &mut Disk,
         source: Option<&NodeMachine>,
         processes: &[TaskProcess],
-        now: UnixTime,
+        PassTimes { now, wall, length }: PassTimes,
     ) -> Poll<Result<(), Error>> {
         if order.phase() == MovePhase::Switched && !self.report.installed {
             install(order, disk)?;
@@ -86,16 +98,21 @@ impl Transfer {
         for spec in &order.images {
             ready!(disk.fetch(&spec.image, now))?;
         }
-        if now < *self.pass_end.get_or_insert(now + PASS_TIME) {
+        if now < *self.pass_end.get_or_insert(now + length) {
             return Poll::Pending;
         }
         let is_first = self.report.completed_pass == 0;
         match (order.phase(), source) {
             _ if order.adopt && self.report.lost.is_some() => {}
-            _ if order.adopt && !order.standby_id.is_empty() => return Poll::Pending,
+            _ if order.adopt && !order.standby_id.is_empty() => {
+                self.pass_end = Some(now + LEASE_POLL_INTERVAL);
+                return Poll::Pending;
+            }
             _ if order.adopt => require_copies(order, disk)?,
             (MovePhase::Copying, None) => return Poll::Pending,
-            (_, Some(source)) if !order.standby_id.is_empty() => standby::pull(&order.standby_id, source, disk, now)?,
+            (_, Some(source)) if !order.standby_id.is_empty() => {
+                standby::pull(&order.standby_id, source, disk, wall, now)?
+            }
             (phase, Some(source)) if phase == MovePhase::Copying || !is_first => copy(order, source, processes, disk)?,
             _ => return Poll::Ready(Err(Error::Connection)),
         }

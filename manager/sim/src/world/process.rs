@@ -49,6 +49,8 @@ pub(crate) struct Workload {
 pub(crate) struct TaskProcess {
     pub(crate) workload: Rc<Workload>,
     pub(crate) started: UnixTime,
+    /// When it got its stop signal.
+    pub(crate) signalled: Option<UnixTime>,
     pub(crate) end: Option<(UnixTime, End)>,
     /// What its volume contained at its start.
     pub(crate) initial_content: Content,

@@ -16,11 +16,15 @@ use crate::script::Behaviour;
 /// How long a router needs for its verdict about a task, and about a service.
 const TASK_VERDICT_TIME: Duration = Duration::from_secs(2);
 const SERVICE_VERDICT_TIME: Duration = Duration::from_secs(7);
+/// The default of `skep.http.drain-timeout`.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct Routers {
     /// The only node at which clients arrive. `None`: they arrive at all.
     pub(crate) entry: Option<String>,
+    /// How long each request takes.
+    pub(super) request_time: Duration,
     /// Since when the database is down that all services with a host name use.
     pub(crate) outage: Option<UnixTime>,
     pub(crate) had_outage: bool,
@@ -54,6 +58,16 @@ impl Routers {
         if now >= self.next_tick && processes.iter().any(changes) {
             self.next_tick = now + Duration::from_secs(1);
         }
+    }
+
+    /// How long the requests through the router of a node take. Zero: it has none.
+    pub(super) fn request_time_at(&self, node: &str) -> Duration {
+        if self.entry.as_ref().is_none_or(|entry| entry == node) { self.request_time } else { Duration::ZERO }
+    }
+
+    /// How long open requests delay a stop signal.
+    pub(crate) fn drain_time(&self) -> Duration {
+        self.request_time.min(DRAIN_TIMEOUT)
     }
 
     /// Whether the assignments have tasks of a service with a host name.

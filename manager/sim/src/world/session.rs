@@ -1,7 +1,9 @@
 //! What a daemon and the managers tell each other. Models `worker/src/session.rs`.
 
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::task::Poll;
+use std::time::Duration;
 
 use skep_lifecycle::Desired;
 use skep_plan::assignment;
@@ -9,9 +11,10 @@ use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
-    AssignmentKind, DiskFault, DiskState, ImageAnswer, LimitFault, NodeFacts, NodeFault, RelayRequest, TaskAssignment,
-    TaskStatusReport, node_fault,
+    AssignmentKind, DiskFault, DiskState, ImageAnswer, LimitFault, NodeFacts, NodeFault, PortAnswer, RelayRequest,
+    TaskAssignment, TaskStatusReport, node_fault,
 };
+use skep_state::State;
 
 use super::container::TaskRunner;
 use super::routers::Routers;
@@ -22,31 +25,86 @@ use crate::managers::{Managers, Proposer};
 pub(super) struct Session {
     /// See [`crate::managers::Log::losses`].
     losses: u64,
-    /// The log index of the assignments.
+    /// The log index of the last assignments that the managers have sent.
+    sent_generation: u64,
+    /// The assignments that are on their way, the oldest first.
+    deliveries: VecDeque<Delivery>,
+    /// The log index of the assignments that the daemon has applied.
     generation: u64,
     /// Whether a container was being removed then. After a restore, its task may be assigned again.
     had_removals: bool,
     /// `None`: nothing was sent yet.
     sent_facts: Option<NodeFacts>,
+    /// The report that is on its way. It also carries the heartbeat.
+    report: Option<Report>,
+    /// The last generation whose acknowledgement the leader has recorded.
+    acknowledged: u64,
 }
 
-/// Opens or closes the session, and applies new assignments.
-pub(super) fn receive(machine: &mut NodeMachine, managers: &mut Managers, now: UnixTime) {
+struct Delivery {
+    arrival: UnixTime,
+    generation: u64,
+    state: State,
+}
+
+struct Report {
+    arrival: UnixTime,
+    batch: RelayRequest,
+    is_first: bool,
+    generation: u64,
+    /// The processes that ran when it was sent.
+    pids: Vec<usize>,
+}
+
+impl Session {
+    pub(super) fn timers(&self) -> impl Iterator<Item = UnixTime> {
+        let delivery = self.deliveries.front().map(|delivery| delivery.arrival);
+        delivery.into_iter().chain(self.report.as_ref().map(|report| report.arrival))
+    }
+
+    /// The newest state whose assignments have arrived since the last call.
+    fn take_arrived(&mut self, now: UnixTime) -> Option<State> {
+        let arrived = std::iter::from_fn(|| self.deliveries.pop_front_if(|delivery| delivery.arrival <= now));
+        let Delivery { generation, state, .. } = arrived.last()?;
+        self.generation = generation;
+        Some(state)
+    }
+}
+
+/// Opens or closes the session, and applies the assignments that have arrived. `request_time`: see [`Balancer::apply`].
+///
+/// [`Balancer::apply`]: super::balancer::Balancer::apply
+pub(super) fn receive(machine: &mut NodeMachine, managers: &mut Managers, request_time: Duration, now: UnixTime) {
     let node_id = NodeId::new(&machine.name);
     if !machine.is_connected() {
-        machine.session = None;
+        (machine.session, machine.connected_since) = (None, None);
         return managers.leader.record_silence(node_id, machine.port_answer(), now);
     }
-    managers.leader.record_heartbeat(node_id, now);
+    machine.connected_since.get_or_insert(now);
     let log = &managers.log;
     machine.session.take_if(|session| session.losses != log.losses);
     let session = machine.session.get_or_insert_with(|| Session { losses: log.losses, ..Session::default() });
-    if std::mem::replace(&mut session.generation, log.index) == log.index && !session.had_removals {
-        return;
+    match session.report {
+        None => managers.leader.record_heartbeat(node_id, now),
+        Some(_) => managers.leader.record_silence(node_id, PortAnswer::Accepted, now),
+    }
+    if std::mem::replace(&mut session.sent_generation, log.index) != log.index {
+        let arrival = now + machine.latency;
+        session.deliveries.push_back(Delivery { arrival, generation: log.index, state: log.state.clone() });
+    }
+    match session.take_arrived(now) {
+        Some(state) => machine.balancer.apply(state, request_time, now),
+        None if session.had_removals => {}
+        None => return,
     }
     session.had_removals =
         machine.containers.values().any(|container| container.lifecycle.goal.desired == Desired::Gone);
-    let assignments = assignment::for_node(&log.state, node_id);
+    apply_assignments(machine, now);
+}
+
+fn apply_assignments(machine: &mut NodeMachine, now: UnixTime) {
+    machine.is_confirmed = true;
+    let assignments = assignment::for_node(&machine.balancer.applied, NodeId::new(&machine.name));
     for assignment in assignments.values() {
         match &assignment.kind {
             Some(Kind::Node(node)) => machine.assignment.clone_from(node),
@@ -80,47 +138,70 @@ pub(super) fn report(
     managers: &mut Managers,
     now: UnixTime,
 ) {
-    let proposer = Proposer::Node(machine.name.clone());
-    if machine.session.is_none() || managers.log.has_proposal_of(&proposer) {
-        return;
+    deliver_report(machine, processes, managers, now);
+    let can_send = machine.session.as_ref().is_some_and(|session| session.report.is_none() && session.generation != 0);
+    if can_send && !managers.log.has_proposal_of(&Proposer::Node(machine.name.clone())) {
+        let facts = facts(machine, processes, routers, now);
+        send_report(machine, facts, processes, now);
+        deliver_report(machine, processes, managers, now);
     }
-    let mut facts = facts(machine, now);
-    let leaked = machine.pids().map(|pid| &processes[pid]).filter(|process| process.has_leaked(now));
-    let kills = leaked.map(|process| {
-        node_fault::Kind::Limit(LimitFault { task_id: process.task().id.clone(), ..LimitFault::default() })
-    });
-    let requests = routers.faults(&machine.name, processes, now).into_iter().map(node_fault::Kind::Requests);
-    facts.faults.extend(kills.chain(requests).map(|kind| NodeFault { since_ns: 0, kind: Some(kind) }));
+}
+
+/// Sends nothing if the managers know everything.
+fn send_report(machine: &mut NodeMachine, facts: NodeFacts, processes: &[TaskProcess], now: UnixTime) {
+    let pids: Vec<usize> = machine.pids().filter(|pid| !processes[*pid].is_reported).collect();
     let Some(session) = &mut machine.session else { return };
     let (mut batch, is_first) = (RelayRequest::default(), session.sent_facts.is_none());
-    if is_first {
-        batch.registrations.extend(managers.registration(&machine.name, now));
-    }
     if session.sent_facts.as_ref() != Some(&facts) {
         batch.facts.push(session.sent_facts.insert(facts).clone());
     }
     for (id, container) in &mut machine.containers {
         if (std::mem::take(&mut container.has_news) || is_first) && container.lifecycle.goal.desired != Desired::Gone {
-            let (node_id, task_id, status) = (machine.name.clone(), id.clone(), Some(container.status(now)));
+            let mut status = container.status(now);
+            status.at_ns = machine.clock.wall(UnixTime::from_ns(status.at_ns)).as_ns();
+            let (node_id, task_id, status) = (machine.name.clone(), id.clone(), Some(status));
             batch.reports.push(TaskStatusReport { node_id, task_id, status, ..TaskStatusReport::default() });
         }
     }
-    managers.receive(proposer.clone(), batch, now);
-    if !managers.log.has_proposal_of(&proposer) {
-        managers.leader.record_acknowledgement(NodeId::new(&machine.name), session.generation, now);
-        machine.pids().for_each(|pid| processes[pid].is_reported = true);
+    if batch != RelayRequest::default() || session.acknowledged != session.generation || !pids.is_empty() {
+        let (arrival, generation) = (now + machine.latency, session.generation);
+        session.report = Some(Report { arrival, batch, is_first, generation, pids });
     }
 }
 
-fn facts(machine: &mut NodeMachine, now: UnixTime) -> NodeFacts {
+fn deliver_report(machine: &mut NodeMachine, processes: &mut [TaskProcess], managers: &mut Managers, now: UnixTime) {
+    let Some(session) = &mut machine.session else { return };
+    let Some(mut report) = session.report.take_if(|report| report.arrival <= now) else { return };
+    let (node_id, proposer) = (NodeId::new(&machine.name), Proposer::Node(machine.name.clone()));
+    managers.leader.record_heartbeat(node_id, now);
+    if report.is_first {
+        report.batch.registrations.extend(managers.registration(&machine.name, now));
+    }
+    managers.receive(proposer.clone(), report.batch, now);
+    if !managers.log.has_proposal_of(&proposer) {
+        managers.leader.record_acknowledgement(node_id, report.generation, now);
+        session.acknowledged = report.generation;
+        report.pids.into_iter().for_each(|pid| processes[pid].is_reported = true);
+    }
+}
+
+fn facts(machine: &mut NodeMachine, processes: &[TaskProcess], routers: &Routers, now: UnixTime) -> NodeFacts {
     let full = node_fault::Kind::Disk(DiskFault { state: DiskState::Full.into(), ..DiskFault::default() });
+    let leaked = machine.pids().map(|pid| &processes[pid]).filter(|process| process.has_leaked(now));
+    let kills = leaked.map(|process| {
+        node_fault::Kind::Limit(LimitFault { task_id: process.task().id.clone(), ..LimitFault::default() })
+    });
+    let requests = routers.faults(&machine.name, processes, now).into_iter().map(node_fault::Kind::Requests);
+    let faults = machine.disk.is_full.then_some(full).into_iter().chain(kills).chain(requests);
+    let runs = |id: &&String| processes.iter().any(|process| process.runs() && process.task().id == **id);
     NodeFacts {
         id: machine.name.clone(),
         volumes: Some(machine.disk.inventory()),
         moves: moves::facts(machine),
         standby: super::standby::facts(machine, now),
+        faults: faults.map(|kind| NodeFault { since_ns: 0, kind: Some(kind) }).collect(),
+        busy_task_ids: machine.balancer.busy_tasks(now).filter(runs).cloned().collect(),
         images: answer_image_requests(machine, now),
-        faults: Vec::from_iter(machine.disk.is_full.then_some(NodeFault { since_ns: 0, kind: Some(full) })),
         ..NodeFacts::default()
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::task::Poll;
+use std::time::Duration;
 
 use skep_lifecycle::{Command, Desired, Exit, Failure, Readiness};
 use skep_proto::id::NodeFactsId;
@@ -41,7 +42,7 @@ impl NodeMachine {
         managers: &mut Managers,
         now: UnixTime,
     ) {
-        session::receive(self, managers, now);
+        session::receive(self, managers, Duration::ZERO, now);
         // The test reports frozen volumes, so no order would thaw these.
         self.disk.frozen.clear();
         let (disk, routers) = (&mut self.disk, &Routers::default());
@@ -85,7 +86,7 @@ impl NodeMachine {
         now: UnixTime,
     ) {
         if !self.containers.contains_key(id) {
-            session::receive(self, managers, now);
+            session::receive(self, managers, Duration::ZERO, now);
         }
         let Some(container) = self.containers.get_mut(id) else { return };
         match (container.pid, end) {

@@ -1,0 +1,50 @@
+//! The steps that change networks and clocks.
+
+use std::time::Duration;
+
+use skep_proto::time::duration_ns;
+
+use super::{Error, duration, parse};
+
+/// A lasting change of the world.
+#[derive(Debug)]
+pub enum WorldChange {
+    /// A change of one machine. `repair` does not end it, and `settle` ends only latencies.
+    Machine(String, Timing),
+    /// `requests 8s`: each request to a host name takes so long.
+    RequestTime(Duration),
+}
+
+/// How late the messages of a machine are, or how wrong its clocks.
+#[derive(Debug, Clone, Copy)]
+pub enum Timing {
+    /// `latency n2 200ms`: each of its assignments and reports takes so long.
+    Latency(Duration),
+    /// `peer-latency n2 1s`: so much longer takes each message between it and another node.
+    PeerLatency(Duration),
+    /// `drift n2 -2`: its steady clock is too fast by so many percent.
+    Drift(i64),
+    /// `clock n2 -40s`: its wall clock is set, and is then ahead by so many nanoseconds.
+    ClockOffset(i64),
+}
+
+impl WorldChange {
+    /// `None`: the words are another kind of step.
+    pub(super) fn parse(words: &[&str]) -> Result<Option<Self>, Error> {
+        Ok(Some(match *words {
+            ["requests", time] => Self::RequestTime(duration(time)?),
+            ["latency", node, time] => Self::Machine(node.into(), Timing::Latency(duration(time)?)),
+            ["peer-latency", node, time] => Self::Machine(node.into(), Timing::PeerLatency(duration(time)?)),
+            ["drift", node, percent] => Self::Machine(node.into(), Timing::Drift(parse(percent)?)),
+            ["clock", node, offset] => Self::Machine(node.into(), Timing::ClockOffset(offset_ns(offset)?)),
+            _ => return Ok(None),
+        }))
+    }
+}
+
+fn offset_ns(word: &str) -> Result<i64, Error> {
+    match word.strip_prefix('-') {
+        Some(time) => Ok(-duration_ns(duration(time)?)),
+        None => Ok(duration_ns(duration(word)?)),
+    }
+}

@@ -1,0 +1,107 @@
+//! The standby's requests for snapshots, and the primary's answers. Models `worker/src/standby/{copy,source}.rs`.
+
+use std::collections::BTreeMap;
+
+use skep_lifecycle::standby::StandbyLedger;
+use skep_lifecycle::volume::admits;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::StandbyOrder;
+
+use crate::world::NodeMachine;
+use crate::world::call::{Call, Link, Progress};
+use crate::world::disk::{Disk, Error, VolumeCopy};
+
+/// A standby copy on the disk.
+#[derive(Debug, Clone, Default)]
+pub(in crate::world) struct StoredStandby {
+    pub(super) volumes: BTreeMap<String, VolumeCopy>,
+    /// When the standby has asked for the snapshot, by its wall clock.
+    content: Option<UnixTime>,
+    /// When the snapshot was really taken. Only checkers read this.
+    pub(in crate::world) taken: Option<UnixTime>,
+    pub(super) is_revoked: bool,
+}
+
+/// What a daemon knows about a standby copy on its disk.
+pub(super) struct IncomingCopy {
+    pub(super) ledger: StandbyLedger,
+    /// That of the last pass.
+    pub(super) error: String,
+    pass: Option<Call<Result<Snapshot, Error>>>,
+}
+
+struct Snapshot {
+    volumes: BTreeMap<String, VolumeCopy>,
+    taken: UnixTime,
+}
+
+impl IncomingCopy {
+    pub(super) fn arrival(&self) -> Option<UnixTime> {
+        self.pass.as_ref().map(|pass| pass.arrival)
+    }
+}
+
+/// Begins a pass, unless one is in progress.
+pub(super) fn ask(standby: &mut NodeMachine, order: &StandbyOrder, primary: Option<&NodeMachine>, now: UnixTime) {
+    order.images.iter().for_each(|spec| _ = standby.disk.fetch(&spec.image, now));
+    let (link, asked) = (Link::between(standby, primary), standby.clock.moment(now));
+    let stored = standby.disk.standbys.entry(order.id.clone()).or_default();
+    let ledger = StandbyLedger::new(stored.is_revoked, stored.content, asked);
+    let loaded = IncomingCopy { ledger, error: String::new(), pass: None };
+    let copy = standby.standby.copies.entry(order.id.clone()).or_insert(loaded);
+    copy.pass.get_or_insert(Call::start(asked, link, now));
+}
+
+pub(super) fn deliver(standby: &mut NodeMachine, order: &StandbyOrder, primary: Option<&NodeMachine>, now: UnixTime) {
+    let link = Link::between(standby, primary);
+    let Some(copy) = standby.standby.copies.get_mut(&order.id) else { return };
+    let Some(pass) = copy.pass.take() else { return };
+    let asked = pass.asked;
+    let snapshot = match pass.advance(link, now, || take_snapshot(&order.id, primary.ok_or(Error::Connection)?, now)) {
+        Progress::Pending(pass) => return copy.pass = Some(pass),
+        Progress::Lost => Err(Error::Connection),
+        Progress::Answered(snapshot) => snapshot,
+    };
+    match snapshot.and_then(|snapshot| store(&order.id, snapshot, asked.unix, &mut standby.disk)) {
+        Ok(()) => {
+            copy.ledger.complete_pass(asked);
+            copy.error.clear();
+        }
+        Err(error) => copy.error = error.to_string(),
+    }
+}
+
+/// The pass of a move to the standby. `wall`: the time by the clock of the standby.
+pub(in crate::world) fn pull(
+    id: &str,
+    primary: &NodeMachine,
+    disk: &mut Disk,
+    wall: UnixTime,
+    now: UnixTime,
+) -> Result<(), Error> {
+    store(id, take_snapshot(id, primary, now)?, wall, disk)
+}
+
+fn take_snapshot(id: &str, primary: &NodeMachine, now: UnixTime) -> Result<Snapshot, Error> {
+    let mut orders = primary.assignment.standby.iter().flat_map(|orders| &orders.outgoing);
+    let copy = |name: &String| {
+        let claim = primary.assignment.volumes.iter().find(|claim| claim.name == *name && claim.named)?;
+        let mut copy = primary.disk.volumes.get(name).filter(|volume| admits(claim, volume.data_version))?.clone();
+        (copy.subvolume, copy.data_version, copy.lease) = (id.to_owned(), None, None);
+        Some((name.clone(), copy))
+    };
+    let volumes = orders.find(|order| order.id == id).and_then(|order| order.volumes.iter().map(copy).collect());
+    Ok(Snapshot { volumes: volumes.ok_or(Error::NoVolume)?, taken: now })
+}
+
+fn store(id: &str, snapshot: Snapshot, asked: UnixTime, disk: &mut Disk) -> Result<(), Error> {
+    if disk.is_full {
+        return Err(Error::Full);
+    }
+    let stored = disk.standbys.entry(id.to_owned()).or_default();
+    // The passes of a real daemon take turns, so that of a move overtakes no other one.
+    if stored.taken <= Some(snapshot.taken) {
+        (stored.volumes, stored.content, stored.taken) = (snapshot.volumes, Some(asked), Some(snapshot.taken));
+    }
+    Ok(())
+}
