@@ -26,6 +26,15 @@ const MAX_NODES: usize = 64;
 /// The longest round trip that is shown. Nodes wait less for an answer, but one may report any number.
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(60);
 
+/// Why a node has no measurements.
+#[derive(Debug, thiserror::Error)]
+enum MeasurementError {
+    #[error("{} is down", .0.name)]
+    NodeDown(EngineNode),
+    #[error("not measured: {}", failure(.node, .error))]
+    Request { node: EngineNode, error: ApiError },
+}
+
 /// The paths from the node in the query, or from all `nodes`.
 pub(super) async fn of_nodes(forwarder: &Forwarder, nodes: Vec<EngineNode>, uri: &Uri) -> Result<Response, ApiError> {
     let nodes = match parameter(uri, "node").filter(|name| !name.is_empty()) {
@@ -42,7 +51,7 @@ pub(super) async fn of_nodes(forwarder: &Forwarder, nodes: Vec<EngineNode>, uri:
     for (node, answer) in nodes.iter().zip(&answers) {
         let Some(from) = topology.nodes.iter().find(|from| node.id == from.id()) else { continue };
         let others = topology.nodes.iter().filter(|to| to.id != from.id);
-        paths.extend(others.map(|to| Pair::of(&topology, from, to).path(answer.as_deref().map_err(String::as_str))));
+        paths.extend(others.map(|to| Pair::of(&topology, from, to).path(answer.as_deref())));
     }
     let unmeasured = paths.iter().filter(|path| path.is_none()).count();
     let warning =
@@ -52,10 +61,10 @@ pub(super) async fn of_nodes(forwarder: &Forwarder, nodes: Vec<EngineNode>, uri:
     Ok(with_warning(Json(paths), (unmeasured > 0).then_some(&warning)))
 }
 
-/// The measurements of a node, or why it has none. The table of routes limits the time.
-async fn ask(forwarder: &Forwarder, node: &EngineNode) -> Result<Vec<MeasuredPath>, String> {
+/// The measurements of a node. The table of routes limits the time.
+async fn ask(forwarder: &Forwarder, node: &EngineNode) -> Result<Vec<MeasuredPath>, MeasurementError> {
     if node.is_down {
-        return Err(format!("{} is down", node.name));
+        return Err(MeasurementError::NodeDown(node.clone()));
     }
     let uri = Uri::from_static("/paths");
     let answer = if node.is_self {
@@ -66,7 +75,7 @@ async fn ask(forwarder: &Forwarder, node: &EngineNode) -> Result<Vec<MeasuredPat
         get(forwarder, node, MAX_VERSION, &uri).await
     };
     let parse = |answer| serde_json::from_value(answer).map_err(|_| invalid(node, format_args!("it is not a list")));
-    answer.and_then(parse).map_err(|error| format!("not measured: {}", failure(node, &error)))
+    answer.and_then(parse).map_err(|error| MeasurementError::Request { node: node.clone(), error })
 }
 
 /// Two nodes, as the managers know them.
@@ -89,10 +98,10 @@ impl<'a> Pair<'a> {
     }
 
     /// `answer`: the measurements of the first node, or why it has none. Returns `None` if it has left this path out.
-    fn path(&self, answer: Result<&[MeasuredPath], &str>) -> Option<NodePath> {
+    fn path(&self, answer: Result<&[MeasuredPath], &MeasurementError>) -> Option<NodePath> {
         let measured = match answer {
             Ok(all) => all.iter().find(|path| path.node_id == self.to.id),
-            Err(why) => return Some(self.row(PathKind::Broken, why.to_owned())),
+            Err(error) => return Some(self.row(PathKind::Broken, error.to_string())),
         };
         if let Some(MeasuredPath { round_trip_ns: Some(round_trip_ns), mtu, .. }) = measured {
             let row = match self.relay {
@@ -187,6 +196,10 @@ mod tests {
         let report = |id: &str| [MeasuredPath { node_id: id.into(), round_trip_ns: Some(u64::MAX), mtu: 0 }];
         assert_eq!(pair.path(Ok(&report("other"))), None);
         assert_eq!(pair.path(Ok(&report("n2"))).map(|path| path.round_trip_ns), Some(60_000_000_000));
-        assert_eq!(pair.path(Err("n1 is down")).map(|path| path.problem).as_deref(), Some("n1 is down"));
+        let down = EngineNode { name: "n1".into(), ..EngineNode::default() };
+        assert_eq!(
+            pair.path(Err(&MeasurementError::NodeDown(down))).map(|path| path.problem).as_deref(),
+            Some("n1 is down")
+        );
     }
 }
