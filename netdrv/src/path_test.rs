@@ -8,20 +8,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_net_kernel::ns::Namespace;
-use skep_net_kernel::path::{EchoAnswer, echo};
+use skep_net_kernel::path::{EchoAnswer, EchoId, echo};
 use skep_net_plan::{Desired, Network, Overlay};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::error::Result;
-use crate::paths::{ANSWER_TIMEOUT, MAX_PARALLEL_PROBES, SMALL_PACKET, largest_packets};
+use crate::paths::{ANSWER_TIMEOUT, MAX_PARALLEL_PROBES, SLOW_ANSWER_TIMEOUT, SMALL_PACKET, largest_packets};
 use crate::pins::Pins;
 
-/// How many echoes a measurement sends to each node. The first one may wait for a handshake, and one may be lost.
-const ECHOES: usize = 3;
-/// After this time, a measurement starts with no further nodes. It takes up to 5 s more, and a manager waits for 20 s.
-const MEASURING_TIME: Duration = Duration::from_secs(8);
+/// How long a measurement waits for each of its echoes. The first one may wait for a handshake, and one may be lost.
+/// Only the last one allows for a slow path, because a node that is down makes each one take its full time.
+const ECHO_TIMEOUTS: [Duration; 3] = [ANSWER_TIMEOUT, ANSWER_TIMEOUT, SLOW_ANSWER_TIMEOUT];
+/// After this time, a measurement starts with no further nodes. It takes up to 12 s more, and a manager waits 20 s.
+const MEASURING_TIME: Duration = Duration::from_secs(7);
 /// The most nodes that a new node tests. A closed port shows with any such selection.
 const MAX_AWAITED_PEERS: usize = 32;
 /// How long the first echo of a new node waits for answers. Short, because the others may not know the node yet.
@@ -75,8 +76,9 @@ impl PathTest {
 
     async fn measure_group(&self, network: &str, targets: &[TestedPeer]) -> Result<BTreeMap<String, PathMetrics>> {
         let mut shortest: BTreeMap<Ipv4Addr, Duration> = BTreeMap::new();
-        for _ in 0..ECHOES {
-            for (balancer, EchoAnswer { round_trip, .. }) in self.echo(network, targets, ANSWER_TIMEOUT).await? {
+        for timeout in ECHO_TIMEOUTS {
+            let answers = self.echo(network, EchoId::unique(), targets, timeout).await?;
+            for (balancer, EchoAnswer { round_trip, .. }) in answers {
                 shortest.entry(balancer).and_modify(|time| *time = round_trip.min(*time)).or_insert(round_trip);
             }
         }
@@ -92,6 +94,8 @@ impl PathTest {
         // At the deadline, the loop returns at once.
         let _ = timeout_at(deadline, self.desired.wait_for(|desired| ingress(desired).is_some())).await.is_ok();
         let (mut answered, mut timeout) = (BTreeSet::new(), FIRST_TIMEOUT);
+        // The same for all echoes, so that late answers count.
+        let echo_id = EchoId::unique();
         loop {
             let desired = Arc::clone(&self.desired.borrow());
             let Some(network) = ingress(&desired) else { return Vec::new() };
@@ -101,7 +105,7 @@ impl PathTest {
             }
             let next_echo = Instant::now() + timeout;
             // The balancer may not exist yet.
-            let answers = self.echo(&network.id, &silent, timeout).await.unwrap_or_default();
+            let answers = self.echo(&network.id, echo_id, &silent, timeout).await.unwrap_or_default();
             if answers.len() < silent.len() {
                 sleep_until(next_echo).await;
             }
@@ -113,12 +117,13 @@ impl PathTest {
     async fn echo(
         &self,
         network: &str,
+        id: EchoId,
         targets: &[TestedPeer],
         timeout: Duration,
     ) -> Result<BTreeMap<Ipv4Addr, EchoAnswer>> {
         let pin = self.pins.balancer(network)?;
         let addresses: Vec<Ipv4Addr> = targets.iter().map(|target| target.balancer).collect();
-        Ok(spawn_blocking(move || echo(&Namespace::open(&pin)?, &addresses, &[SMALL_PACKET], timeout)).await??)
+        Ok(spawn_blocking(move || echo(&Namespace::open(&pin)?, id, &addresses, &[SMALL_PACKET], timeout)).await??)
     }
 }
 

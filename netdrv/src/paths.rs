@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use skep_net_kernel::link::Handle;
 use skep_net_kernel::ns::Namespace;
-use skep_net_kernel::path::largest_answered;
+use skep_net_kernel::path::{EchoId, echo};
 use skep_net_plan::{Desired, Network, Overlay, Peer};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -24,8 +24,10 @@ use crate::pins::Pins;
 const FIRST_DELAY: Duration = Duration::from_secs(2);
 /// The most nodes that are measured at once. The others follow in the next period.
 pub(crate) const MAX_PARALLEL_PROBES: usize = 64;
-/// How long the other nodes may take to answer.
+/// How long the other nodes may take to answer over a usual path.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same over a satellite link, or through a full buffer.
+pub(crate) const SLOW_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Every node answers packets of this size.
 pub(crate) const SMALL_PACKET: u16 = 64;
 /// What IPv4's minimum of 576 bytes leaves to containers with encryption. A path that drops such packets is broken.
@@ -150,20 +152,19 @@ pub(crate) async fn largest_packets(
     let balancer = spawn_blocking(move || Namespace::open(&path)).await??;
     let bridge = Handle::open(&balancer)?.link("br0").await?;
     let full = u16::try_from(bridge.mtu).unwrap_or(u16::MAX);
-    let ask = async |addresses: Vec<Ipv4Addr>, sizes: Vec<u16>| {
+    let ask = async |addresses: Vec<Ipv4Addr>, sizes: Vec<u16>, timeout: Duration| {
         let balancer = balancer.clone();
-        Ok::<_, crate::Error>(
-            spawn_blocking(move || largest_answered(&balancer, &addresses, &sizes, ANSWER_TIMEOUT)).await??,
-        )
+        let answers = spawn_blocking(move || echo(&balancer, EchoId::unique(), &addresses, &sizes, timeout)).await??;
+        Ok::<_, crate::Error>(answers)
     };
-    let first = ask(addresses, vec![SMALL_PACKET, full]).await?;
-    let (mut largest, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        first.into_iter().partition(|(_, size)| *size == full);
-    if !others.is_empty() {
+    let first = ask(addresses, vec![SMALL_PACKET, full], SLOW_ANSWER_TIMEOUT).await?;
+    let (mut largest, narrow): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        first.into_iter().partition(|(_, answer)| answer.size == full);
+    if let Some(slowest) = narrow.values().map(|answer| answer.round_trip).max() {
         // The full size is tried again, because a single packet may have been lost.
-        largest.extend(ask(others.into_keys().collect(), sizes(full)).await?);
+        largest.extend(ask(narrow.into_keys().collect(), sizes(full), slowest + ANSWER_TIMEOUT).await?);
     }
-    Ok((full, largest))
+    Ok((full, largest.into_iter().map(|(address, answer)| (address, answer.size)).collect()))
 }
 
 /// The sizes to try if packets of the full size don't arrive.

@@ -5,6 +5,9 @@
 //! tasks are probed: they are known to have the network, and are not down. A round costs the same in a cluster of any
 //! size.
 //!
+//! A path with a lost probe is probed again at once, and a late answer counts for that round. So a slow path is not
+//! silent, although a round waits only for a second.
+//!
 //! For each other node, one network is probed, and one more with encryption; none that has only IPv6. A round has 16
 //! paths, so in a larger cluster a fault between just two nodes is found later than others.
 
@@ -15,7 +18,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use skep_net_kernel::ns::Namespace;
-use skep_net_kernel::path::largest_answered;
+use skep_net_kernel::path::{EchoId, echo};
 use skep_net_plan::Desired;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -74,12 +77,14 @@ pub struct PeerProbe {
     desired: watch::Receiver<Arc<Desired>>,
     pins: Pins,
     paths: PeerPaths,
+    /// The same in all rounds, so that late answers count.
+    echo_id: EchoId,
 }
 
 impl PeerProbe {
     pub(crate) fn new(mut desired: watch::Receiver<Arc<Desired>>, pins: Pins) -> Self {
         desired.mark_changed();
-        Self { desired, pins, paths: PeerPaths::default() }
+        Self { desired, pins, paths: PeerPaths::default(), echo_id: EchoId::unique() }
     }
 
     /// Whether probes were lost recently. The next round should follow soon.
@@ -114,23 +119,24 @@ impl PeerProbe {
         for (path, target) in self.paths.take_due() {
             by_network.entry(target.network).or_default().push((path, target.balancer));
         }
-        let results = join_all(by_network.iter().map(|(network, due)| answering(&self.pins, network, due))).await;
+        let results = join_all(by_network.iter().map(|(network, due)| self.answering(network, due))).await;
         for ((network, due), result) in by_network.into_iter().zip(results) {
             match result {
-                Ok(found) => due.into_iter().for_each(|(path, at)| self.paths.record(path, found.contains_key(&at))),
+                Ok(found) => due.into_iter().for_each(|(path, at)| self.paths.record(path, found.contains(&at))),
                 // The balancer may not exist yet, or was removed.
                 Err(error) => tracing::debug!(network.id = %network, %error, "other nodes were not probed"),
             }
         }
         self.paths.silent()
     }
-}
 
-/// The balancers on a network that answer.
-async fn answering(pins: &Pins, network: &str, due: &[(PeerPath, Ipv4Addr)]) -> Result<BTreeMap<Ipv4Addr, u16>> {
-    let (pin, addresses) = (pins.balancer(network)?, due.iter().map(|(_, address)| *address).collect::<Vec<_>>());
-    Ok(spawn_blocking(move || largest_answered(&Namespace::open(&pin)?, &addresses, &[SMALLEST_MTU], ANSWER_TIMEOUT))
-        .await??)
+    /// The balancers on a network that answer.
+    async fn answering(&self, network: &str, due: &[(PeerPath, Ipv4Addr)]) -> Result<BTreeSet<Ipv4Addr>> {
+        let (pin, id) = (self.pins.balancer(network)?, self.echo_id);
+        let addresses: Vec<Ipv4Addr> = due.iter().map(|(_, address)| *address).collect();
+        let probe = move || echo(&Namespace::open(&pin)?, id, &addresses, &[SMALLEST_MTU], ANSWER_TIMEOUT);
+        Ok(spawn_blocking(probe).await??.into_keys().collect())
+    }
 }
 
 /// The way to another node. All networks with the same encryption share it.

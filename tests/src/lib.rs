@@ -4,6 +4,7 @@
 
 pub mod clock;
 pub mod cost;
+pub mod delay;
 pub mod documents;
 pub mod git;
 pub mod lookups;

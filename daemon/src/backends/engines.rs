@@ -17,9 +17,10 @@ use crate::identity::{self, Dialer};
 use crate::node::Node;
 use crate::servers::engine as engine_server;
 
-/// How long the kernel of another node may take to accept a connection. Users learn within a second that a node can't
-/// be reached, and a second attempt still succeeds with a round trip of 600 ms.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
+/// How long the kernel of another node may take to accept a connection: enough for a satellite link or a full buffer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for a node that is down. It may stay so for days, and each list of all containers waits for it.
+const DOWN_CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
 /// The most characters of the error with which a node refuses a connection.
 const MAX_ERROR_CHARS: usize = 512;
 /// The shortest part of an id that identifies a task or container: lists show that many characters.
@@ -136,8 +137,9 @@ pub(crate) async fn connect(node: &Node, other: &EngineNode) -> Result<NodeConne
     let member = node.member().ok_or_else(|| unreachable("this node is in no swarm"))?;
     let address: IpAddr = address.parse().map_err(|_| unreachable("its address is not known"))?;
     let address = SocketAddr::new(address, PORT).to_string();
+    let timeout = if other.is_down { DOWN_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
     let abandoned = CancellationToken::new();
-    let channel = Dialer::new(member.identity()).until(abandoned.clone()).node_channel(&address, id, CONNECT_TIMEOUT);
+    let channel = Dialer::new(member.identity()).until(abandoned.clone()).node_channel(&address, id, timeout);
     let channel = channel.map_err(|error| unreachable(&error.to_string()))?;
     let proofs = member.manager().map(|manager| manager.proofs()).unwrap_or_default();
     engine_server::connect(channel, proofs, abandoned.drop_guard()).await.map_err(|status| {

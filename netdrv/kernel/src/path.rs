@@ -1,7 +1,7 @@
 //! Measures path MTUs and round-trip times: sends ICMP echo requests of several sizes with the "don't fragment" flag,
 //! and checks which ones are answered.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -33,32 +33,35 @@ pub struct EchoAnswer {
     pub round_trip: Duration,
 }
 
-/// For each address, the largest of `sizes` (complete IP packets, in bytes) that it answers within `timeout`. Addresses
-/// without an answer are left out. Blocks the calling thread.
+/// Identifies echo requests, and distinguishes them from those of other programs and of other callers.
 ///
-/// # Errors
-/// The namespace can't be entered, or raw sockets are not allowed.
-pub fn largest_answered(
-    namespace: &Namespace,
-    addresses: &[Ipv4Addr],
-    sizes: &[u16],
-    timeout: Duration,
-) -> Result<BTreeMap<Ipv4Addr, u16>> {
-    let answers = echo(namespace, addresses, sizes, timeout)?;
-    Ok(answers.into_iter().map(|(address, answer)| (address, answer.size)).collect())
+/// If calls of [`echo`] follow each other with the same id, a late answer to one of them counts for the next. That
+/// shows whether an address answers at all, but its round trip is then too short.
+#[derive(Debug, Clone, Copy)]
+pub struct EchoId(u16);
+
+impl EchoId {
+    /// An id that no recent request of this process has.
+    pub fn unique() -> Self {
+        static IDS: AtomicU16 = AtomicU16::new(0);
+        let process = u16::try_from(std::process::id() & 0xffff).unwrap_or_default();
+        Self(process.wrapping_add(IDS.fetch_add(1, Ordering::Relaxed)))
+    }
 }
 
-/// Like [`largest_answered`], with the round-trip times.
+/// Sends each address a request of each of `sizes` (complete IP packets, in bytes), and returns what it answers within
+/// `timeout`. Addresses without an answer are left out. Blocks the calling thread.
 ///
 /// # Errors
 /// The namespace can't be entered, or raw sockets are not allowed.
 pub fn echo(
     namespace: &Namespace,
+    id: EchoId,
     addresses: &[Ipv4Addr],
     sizes: &[u16],
     timeout: Duration,
 ) -> Result<BTreeMap<Ipv4Addr, EchoAnswer>> {
-    let mut exchange = Exchange::open(namespace, sizes)?;
+    let mut exchange = Exchange::open(namespace, id, sizes)?;
     for address in addresses {
         exchange.send(*address, sizes);
         // An answer that waited for the other requests would have a longer round trip.
@@ -72,32 +75,29 @@ pub fn echo(
 struct Exchange {
     sender: OwnedFd,
     receiver: OwnedFd,
-    /// Distinguishes these requests from those of other programs, and of other calls at the same time.
     id: u16,
     buffer: Vec<u8>,
     sent_at: BTreeMap<Ipv4Addr, Instant>,
-    /// The number of requests without an answer.
-    missing: usize,
+    /// The addresses and sizes of the requests without an answer.
+    missing: BTreeSet<(Ipv4Addr, u16)>,
     answers: BTreeMap<Ipv4Addr, EchoAnswer>,
 }
 
 impl Exchange {
-    fn open(namespace: &Namespace, sizes: &[u16]) -> Result<Self> {
-        static CALLS: AtomicU16 = AtomicU16::new(0);
+    fn open(namespace: &Namespace, EchoId(id): EchoId, sizes: &[u16]) -> Result<Self> {
         let raw = |protocol| socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol));
         // With protocol RAW, the program writes the IP header.
         let open = move || Ok::<_, Errno>((raw(ipproto::RAW)?, raw(ipproto::ICMP)?));
         let (sender, receiver) = namespace.run(open)?.map_err(os_errno("open sockets for ICMP"))?;
-        let process = u16::try_from(std::process::id() & 0xffff).unwrap_or_default();
-        let id = process.wrapping_add(CALLS.fetch_add(1, Ordering::Relaxed));
         let buffer = vec![0; sizes.iter().copied().map(usize::from).fold(HEADERS, usize::max)];
-        Ok(Self { sender, receiver, id, buffer, sent_at: BTreeMap::new(), missing: 0, answers: BTreeMap::new() })
+        let (sent_at, missing, answers) = Default::default();
+        Ok(Self { sender, receiver, id, buffer, sent_at, missing, answers })
     }
 
     fn send(&mut self, to: Ipv4Addr, sizes: &[u16]) {
         self.sent_at.insert(to, Instant::now());
-        self.missing += sizes.len();
         for size in sizes {
+            self.missing.insert((to, *size));
             // Fails if the packet is too large for the link. Then there is no answer, which is the correct result.
             let _ = sendto(&self.sender, &request(to, *size, self.id), SendFlags::empty(), &SocketAddrV4::new(to, 0));
         }
@@ -106,7 +106,7 @@ impl Exchange {
     /// Reads answers until none is missing, or none has arrived at the time `until`.
     fn receive(&mut self, until: Instant) {
         let mut late_reads = 0;
-        while self.missing > 0 && late_reads < MAX_LATE_READS {
+        while !self.missing.is_empty() && late_reads < MAX_LATE_READS {
             // Answers that have arrived count also after the timeout: this thread may have waited for a CPU.
             let left = until.saturating_duration_since(Instant::now());
             let waits = !left.is_zero() && set_socket_timeout(&self.receiver, Timeout::Recv, Some(left)).is_ok();
@@ -128,7 +128,7 @@ impl Exchange {
         let Some(sent_at) = self.sent_at.get(&from) else { return };
         let answer = self.answers.entry(from).or_insert(EchoAnswer { size, round_trip: sent_at.elapsed() });
         answer.size = answer.size.max(size);
-        self.missing -= 1;
+        self.missing.remove(&(from, size));
     }
 }
 
@@ -188,7 +188,7 @@ mod tests {
             return;
         }
         let (here, to) = (Namespace::current().unwrap(), Ipv4Addr::LOCALHOST);
-        let found = largest_answered(&here, &[to], &[64, 1500], Duration::from_secs(2)).unwrap();
-        assert_eq!(found, BTreeMap::from([(to, 1500)]));
+        let found = echo(&here, EchoId::unique(), &[to], &[64, 1500], Duration::from_secs(2)).unwrap();
+        assert_eq!(found[&to].size, 1500);
     }
 }

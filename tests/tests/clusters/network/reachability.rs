@@ -1,10 +1,13 @@
 //! Traffic goes only where it arrives: blocked overlays, and a tunnel whose process fails.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 use skep_lab::Stage;
 use skep_lab::layout::OUTSIDE;
+use skep_tests::delay::SlowLink;
 use skep_tests::status::require_healthy;
 use skep_tests::{Cluster, REQUEST_TIMEOUT, artifact, eventually};
 
@@ -84,5 +87,27 @@ fn the_process_of_the_tunnel_is_replaced_when_it_is_killed_frozen_or_outdated() 
     cluster.lab.set_binary("n2", &copy)?;
     cluster.lab.restart_daemon("n2")?;
     is_replaced(&cluster, &old).context("after an upgrade")?;
+    cluster.down()
+}
+
+#[test]
+fn a_slow_path_is_not_taken_for_a_broken_one() -> Result<()> {
+    const ROUND_TRIP: Duration = Duration::from_millis(1200);
+    let cluster = Cluster::up("slow", 2, 1)?;
+    let link = SlowLink::between(&cluster.lab, ["n1", "n2"], ROUND_TRIP)?;
+    // Longer than the probes need to find a blocked path.
+    let create = "skep service create --name web --mode global --update-monitor 10s -p 8080:80 whoami";
+    let printed = sh(&cluster, "n1", &format!("{create} 2>&1"))?;
+    ensure!(!printed.contains("WARNING"), "{printed}");
+
+    let container = skep(&cluster, "n2", "ps --quiet --filter name=web")?;
+    let answer = skep(&cluster, "n1", &format!("exec n2/{container} /whoami get http://127.0.0.1/"))?;
+    ensure!(answer.contains("Hostname"), "{answer}");
+
+    let path: Value = serde_json::from_str(&skep(&cluster, "n1", "node paths n1 --format json")?)?;
+    let round_trip = Duration::from_nanos(path["RoundTripNs"].as_u64().with_context(|| path.to_string())?);
+    ensure!(path["Path"] == "direct" && path["Problem"] == "" && round_trip >= ROUND_TRIP, "{path}");
+    require_healthy(&cluster.lab, "n1")?;
+    drop(link);
     cluster.down()
 }
