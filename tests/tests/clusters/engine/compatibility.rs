@@ -33,7 +33,7 @@ fn without_ids(text: &str) -> String {
     text.lines().map(line).collect::<Vec<_>>().join("\n")
 }
 
-fn has_peer() -> bool {
+pub(crate) fn has_peer() -> bool {
     let found = Command::new("dockerd").arg("--version").output().is_ok();
     if !found {
         println!("UNTESTED: commands beside Docker's own engine (there is no dockerd)");

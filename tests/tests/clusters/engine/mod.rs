@@ -13,3 +13,4 @@ pub(crate) mod programs;
 pub(crate) mod read_back;
 pub(crate) mod registry;
 pub(crate) mod tools;
+pub(crate) mod updates;

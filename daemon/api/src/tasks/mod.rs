@@ -1,5 +1,8 @@
 //! `/tasks`.
 
+mod due_result;
+mod up_to_date;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
@@ -8,10 +11,9 @@ use axum::response::{IntoResponse, Response};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::header;
 use parking_lot::Mutex;
-use skep_domain::services::target;
 use skep_model::task::Task;
 use skep_proto::id::{OwnedId, OwnedNodeId, OwnedServiceId};
-use skep_proto::v1::{self, service_spec::Mode};
+use skep_proto::v1;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::Code;
@@ -69,24 +71,23 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
     let control = swarm.control().await?;
     let services = services(&swarm, control.as_ref(), &filters).await?;
     let nodes = chosen_nodes(&swarm, &filters).await?;
-    // `docker service update` asks for up-to-date tasks only, to watch the progress.
-    let watched = if filters.flag("_up-to-date")? == Some(true) { Some(services_by_id(&swarm).await?) } else { None };
     // Most requests are for one service or node; then the manager sends only its tasks.
     let request = v1::ListTasksRequest {
         service_id: single(services.as_ref()),
         node_id: single(nodes.as_ref()),
-        limit: if watched.is_some() { 0 } else { FIRST_PAGE_SIZE },
         ..v1::ListTasksRequest::default()
     };
-    let page = control.list_tasks(swarm.call(request.clone())).await?.into_inner();
-    let networks = networks::by_id(&swarm).await?;
     let is_of_stack = filters.get("label").iter().any(|label| label.starts_with(STACK_LABEL));
     let existing = if is_of_stack { Some(services_by_id(&swarm).await?) } else { None };
     let selection = TaskSelection { filters, services, nodes, existing };
-    if let Some(services) = &watched {
-        let chosen = up_to_date(&swarm, &page.tasks, &selection, services, &networks).await?;
+    if selection.filters.flag("_up-to-date")? == Some(true) {
+        let networks = networks::by_id(&swarm).await?;
+        let chosen = up_to_date::list(&swarm, &request, &selection, &networks).await?;
         return json_list(chosen.iter().map(|view| SortedJson(convert::task::task_out(view, &networks))));
     }
+    let request = v1::ListTasksRequest { limit: FIRST_PAGE_SIZE, ..request };
+    let page = control.list_tasks(swarm.call(request.clone())).await?.into_inner();
+    let networks = networks::by_id(&swarm).await?;
     let manager = Arc::downgrade(&control);
     let list = TaskList { swarm, manager, request, selection, networks: networks.into(), writers: Mutex::default() };
     let (next_id, mut has_task) = (page.next_id.clone(), false);
@@ -172,91 +173,9 @@ impl TaskList {
     }
 }
 
-/// The tasks with the current specifications of their services, as clients expect them who watch an update.
-async fn up_to_date(
-    swarm: &Swarm,
-    views: &[v1::TaskView],
-    selection: &TaskSelection,
-    services: &BTreeMap<OwnedServiceId, v1::Service>,
-    networks: &Networks,
-) -> Result<Vec<v1::TaskView>, ApiError> {
-    let ingress = networks.values().find(|network| network.spec().ingress).map(|network| network.id());
-    let is_current = |view: &v1::TaskView| {
-        let Some(task) = &view.task else { return false };
-        services
-            .get(task.service_id())
-            .is_some_and(|service| target::is_current(service, task, view.spec.as_deref(), ingress))
-    };
-    let mut chosen: Vec<v1::TaskView> =
-        views.iter().filter(|view| selection.includes(view) && is_current(view)).cloned().collect();
-    inherit_errors(&mut chosen);
-    // Clients that watch a job expect slots that start at 0.
-    for task in chosen.iter_mut().filter_map(|view| view.task.as_mut()).filter(|task| task.job) {
-        task.slot = task.slot.saturating_sub(1);
-    }
-    let global = |service: &&v1::Service| matches!(service.spec().mode, Some(Mode::Global(_)));
-    let global: BTreeSet<_> = services.values().filter(global).map(v1::Service::id).collect();
-    let awaited = |view: &&v1::TaskView| view.task.as_ref().is_some_and(|task| global.contains(task.service_id()));
-    if views.iter().any(|view| awaited(&view)) {
-        let nodes = swarm.list_nodes().await?;
-        let ready = |node: &v1::Node| node.status.as_ref().is_some_and(|status| status.state() == v1::NodeState::Ready);
-        let ready = nodes.into_iter().filter(ready).map(|node| node.id.into()).collect();
-        let to_come = successors(views.iter().filter(awaited), &chosen, &ready);
-        chosen.extend(to_come);
-    }
-    Ok(chosen)
-}
-
 /// The id for a request of the tasks of one object. Empty, which selects all tasks, unless exactly one is chosen.
 fn single<T>(chosen: Option<&BTreeSet<OwnedId<T>>>) -> String {
     chosen.filter(|ids| ids.len() == 1).and_then(BTreeSet::first).map(ToString::to_string).unwrap_or_default()
-}
-
-/// Gives tasks that wait for their restart the last error of their slot. Clients read the error from the task that
-/// should run. In Docker, that is the failed task until the restart delay ends.
-fn inherit_errors(views: &mut [v1::TaskView]) {
-    let slot = |task: &v1::Task| {
-        let node = if task.slot == 0 { task.node_id.clone() } else { String::new() };
-        (task.service_id.clone(), task.slot, node)
-    };
-    let mut errors: BTreeMap<_, (i64, String)> = BTreeMap::new();
-    for task in views.iter().filter_map(|view| view.task.as_ref()).filter(|task| !task.status().error.is_empty()) {
-        let error = (task.status().at_ns, task.status().error.clone());
-        let latest = errors.entry(slot(task)).or_default();
-        *latest = error.max(std::mem::take(latest));
-    }
-    for task in views.iter_mut().filter_map(|view| view.task.as_mut()) {
-        let waits = task.in_service() && !task.is_prepared() && task.observed() < v1::TaskState::Running;
-        let error = errors.get(&slot(task)).filter(|_| waits && task.status().error.is_empty());
-        if let (Some((_, error)), Some(status)) = (error, &mut task.status) {
-            status.error.clone_from(error);
-        }
-    }
-}
-
-/// For tasks of global services that an update has not replaced yet, returns their future replacements. These are
-/// created only when it is their turn, but clients need the total number of nodes that the update affects.
-fn successors<'a>(
-    all: impl Iterator<Item = &'a v1::TaskView>,
-    current: &[v1::TaskView],
-    ready: &BTreeSet<OwnedNodeId>,
-) -> Vec<v1::TaskView> {
-    let place = |task: &v1::Task| (task.service_id.clone(), task.node_id.clone());
-    let mut served: BTreeSet<_> = current.iter().filter_map(|view| view.task.as_ref()).map(place).collect();
-    let mut to_come = Vec::new();
-    for view in all {
-        let Some(task) = &view.task else { continue };
-        if !task.observed().is_terminal()
-            && task.node_id().is_some_and(|id| ready.contains(id))
-            && served.insert(place(task))
-        {
-            let status = v1::TaskStatus { state: v1::TaskState::New.into(), ..v1::TaskStatus::default() };
-            let desired_state = v1::TaskState::Running.into();
-            let task = v1::Task { status: Some(status), desired_state, ..task.clone() };
-            to_come.push(v1::TaskView { task: Some(task), ..view.clone() });
-        }
-    }
-    to_come
 }
 
 fn matches_filters(task: &v1::Task, view: &v1::TaskView, filters: &Filters) -> bool {
@@ -319,53 +238,4 @@ async fn services_by_id(swarm: &Swarm) -> Result<BTreeMap<OwnedServiceId, v1::Se
 pub(crate) async fn inspect(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<Task>, ApiError> {
     let view = swarm.get_task(reference).await?;
     Ok(SortedJson(convert::task::task_out(&view, &networks::by_id(&swarm).await?)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_task_that_waits_for_its_restart_shows_the_last_error_of_its_slot() {
-        use v1::TaskState::{Pending, Rejected, Running, Shutdown};
-        let view = |slot, state: v1::TaskState, desired: v1::TaskState, at_ns, error: &str| {
-            let status = v1::TaskStatus { state: state.into(), at_ns, error: error.into(), ..Default::default() };
-            let desired_state = desired.into();
-            let task = v1::Task { slot, desired_state, status: Some(status), ..Default::default() };
-            v1::TaskView { task: Some(task), ..Default::default() }
-        };
-        let mut views = [
-            view(1, Pending, Running, 3, ""),
-            view(1, Rejected, Shutdown, 2, "no such image"),
-            view(1, Rejected, Shutdown, 1, "older"),
-            view(2, Running, Running, 3, ""),
-            view(2, Rejected, Shutdown, 2, "no such image"),
-            view(3, Pending, Running, 3, "no suitable node"),
-            view(3, Rejected, Shutdown, 2, "no such image"),
-        ];
-        inherit_errors(&mut views);
-        let errors: Vec<_> =
-            views.iter().filter_map(|view| view.task.as_ref()).map(|task| task.status().error.as_str()).collect();
-        let expected =
-            ["no such image", "no such image", "older", "", "no such image", "no suitable node", "no such image"];
-        assert_eq!(errors, expected);
-    }
-
-    #[test]
-    fn an_update_of_a_global_service_affects_every_ready_node() {
-        let view = |node: &str, state: v1::TaskState| {
-            let status = v1::TaskStatus { state: state.into(), ..v1::TaskStatus::default() };
-            let (service_id, node_id) = ("s".to_owned(), node.to_owned());
-            let task = v1::Task { service_id, node_id, status: Some(status), ..v1::Task::default() };
-            v1::TaskView { task: Some(task), ..v1::TaskView::default() }
-        };
-        use v1::TaskState::{Failed, Running, Shutdown};
-        let old =
-            [view("a", Shutdown), view("b", Running), view("c", Running), view("d", Failed), view("away", Running)];
-        let ready = ["a", "b", "c", "d"].map(OwnedNodeId::from).into();
-        let to_come = successors(old.iter(), &[view("a", Running), view("b", Running)], &ready);
-        let nodes: Vec<_> = to_come.iter().filter_map(|view| view.task.as_ref()).collect();
-        assert_eq!(nodes.iter().map(|task| task.node_id.as_str()).collect::<Vec<_>>(), ["c"]);
-        assert_eq!(nodes[0].observed(), v1::TaskState::New);
-    }
 }
