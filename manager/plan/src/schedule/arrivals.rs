@@ -9,7 +9,8 @@ use skep_proto::id::NodeId;
 use skep_proto::v1::{MovePhase, Task};
 use skep_state::State;
 
-/// The newest task of each slot whose volumes are being copied, with the node on which the slot will need room.
+/// The newest task of each slot whose volumes are being copied, with the node on which the slot will need room. A task
+/// whose volumes are converted within their node has that room already.
 pub(crate) fn arrivals(state: &State) -> Vec<(Arc<Task>, &NodeId)> {
     let (mounters, mut arrivals) = (Mounters::new(state), Vec::new());
     let records = active(state).into_values().map(|active| active.record);
@@ -18,7 +19,8 @@ pub(crate) fn arrivals(state: &State) -> Vec<(Arc<Task>, &NodeId)> {
         for (service, slot) in group.slots() {
             let tasks = state.tasks_of_slot(service.id(), slot).filter(|task| !task.observed().is_terminal());
             let newest = tasks.max_by_key(|task| task.meta().created_ns);
-            arrivals.extend(newest.map(|task| (Arc::clone(task), NodeId::new(&record.target_node_id))));
+            let arriving = newest.filter(|task| task.node_id != record.target_node_id);
+            arrivals.extend(arriving.map(|task| (Arc::clone(task), NodeId::new(&record.target_node_id))));
         }
     }
     arrivals
