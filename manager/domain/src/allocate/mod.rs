@@ -254,10 +254,10 @@ fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
             Err(why) if task.is_blocked() && task.status().error == *why => {}
             Err(why) => {
                 for task in std::iter::successors(Some(task), |_| next_in(queue).map(|(_, (task, _))| task)) {
-                    let replaces = !task.is_blocked() && replaces_ended_task(&view, &service, &spec, task);
+                    let ended = (!task.is_blocked()).then(|| ended_predecessor(&view, &service, task)).flatten();
                     let networks = match view.yielding_predecessor(task) {
                         Some(old) => allocate(pools, Claim::Additional, Some(&old)).ok(),
-                        None => replaces.then(|| allocate(pools, Claim::Replacement, None).ok()).flatten(),
+                        None => ended.and_then(|ended| allocate(pools, Claim::Replacement(ended), None).ok()),
                     };
                     store(draft, task, networks.ok_or(&*why));
                 }
@@ -266,20 +266,13 @@ fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
     }
 }
 
-/// Whether the predecessor has ended, and had a node and addresses on all networks of this task. The predecessor is the
-/// slot's other task with the latest change.
-fn replaces_ended_task(state: &State, service: &Service, spec: &TaskSpec, task: &Task) -> bool {
+/// The slot's other task with the latest change, if it has ended and had a node.
+fn ended_predecessor<'a>(state: &'a State, service: &Service, task: &Task) -> Option<&'a Task> {
     let earlier = tasks_in(state, service, &SlotKey::of(task).into())
         .into_iter()
         .filter(|other| other.id != task.id && !other.withdrawn);
-    earlier.max_by_key(|other| (other.meta().updated_ns, other.node_id().is_some())).is_some_and(|previous| {
-        let was_on = |network: &NetworkAttachmentConfig| {
-            previous.networks.iter().any(|attachment| attachment.network_id == network.target)
-        };
-        previous.observed().is_terminal()
-            && previous.node_id().is_some()
-            && networks_of(state, service, spec).iter().all(was_on)
-    })
+    let previous = earlier.max_by_key(|other| (other.meta().updated_ns, other.node_id().is_some()))?;
+    (previous.observed().is_terminal() && previous.node_id().is_some()).then_some(previous)
 }
 
 /// Stores the addresses of a task, or the reason why it has none.
@@ -332,13 +325,22 @@ struct NodeReserve {
 }
 
 /// Why a task needs an address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Claim {
+#[derive(Debug, Clone, Copy)]
+enum Claim<'a> {
     /// The network gets one more task, whose node may need an address too.
     Additional,
-    /// The task replaces one that has ended. It may use the reserve, because the network had addresses for that task
-    /// and its node.
-    Replacement,
+    /// The task replaces this one, which has ended.
+    Replacement(&'a Task),
+}
+
+impl Claim<'_> {
+    /// Whether the task may use the reserve, because the network had addresses for its predecessor and that one's node.
+    fn covers(self, network: &NetworkId) -> bool {
+        match self {
+            Self::Additional => false,
+            Self::Replacement(ended) => ended.networks.iter().any(|attachment| attachment.network_id() == network),
+        }
+    }
 }
 
 impl NodeReserve {
@@ -349,11 +351,11 @@ impl NodeReserve {
         pools: &mut Pools,
         network: &NetworkId,
         wanted: Option<u32>,
-        claim: Claim,
+        claim: Claim<'_>,
     ) -> Option<u32> {
         let address = match wanted {
             Some(address) => pools.take_address(state, network, address).then_some(address)?,
-            None if claim == Claim::Replacement => pools.take(state, network)?,
+            None if claim.covers(network) => pools.take(state, network)?,
             None => pools.take_with_reserve(state, network, self.reserve(state, network))?,
         };
         match self.given.get_mut(network) {
@@ -386,7 +388,7 @@ fn addresses(
     spec: &TaskSpec,
     pools: &mut Pools,
     nodes: &mut NodeReserve,
-    claim: Claim,
+    claim: Claim<'_>,
     predecessor: Option<&Task>,
 ) -> Result<Vec<TaskNetwork>, Arc<str>> {
     let mut given: Vec<(TaskNetwork, u32)> = Vec::new();
