@@ -18,7 +18,11 @@ pub enum Feature {
     Volumes,
     StartFirst,
     UpdatePolicies,
+    UpdateTimes,
+    FailureRatios,
+    RollbackPolicies,
     RestartPolicies,
+    RestartLimits,
     Constraints,
     Global,
     Jobs,
@@ -68,6 +72,8 @@ const SETUP: &Templates = &[
 const PROGRAMS: &Templates = &[
     (Feature::BrokenImages, "exits|exits|crashes-early|crashes-late|closed|missing"),
     (Feature::SlowImages, "slow|large"),
+    (Feature::FailureRatios, "exits|crashes-early"),
+    (Feature::RestartLimits, "finishes|crashes-early"),
     (Feature::HostNames, "errors|broken-page|leaks|warming"),
 ];
 
@@ -78,6 +84,11 @@ const SETTINGS: &Templates = &[
     (Feature::HostNames, "host=name|host=name|host=name late=rollback"),
     (Feature::StartFirst, "order=start-first"),
     (Feature::UpdatePolicies, "parallelism=2|parallelism=0|failure=rollback|failure=rollback|failure=continue"),
+    (Feature::UpdateTimes, "delay=3s|delay=10s|monitor=10s|monitor=1m|delay=20s parallelism=2"),
+    (Feature::FailureRatios, "failure-ratio=0.2|failure-ratio=0.4|failure-ratio=0.5|failure=continue"),
+    (Feature::RollbackPolicies, "rollback-parallelism=2|rollback-delay=8s|rollback-monitor=12s|failure=rollback"),
+    (Feature::RollbackPolicies, "rollback-order=start-first|rollback-order=stop-first|rollback-failure=continue"),
+    (Feature::RestartLimits, "restart=on-failure|restart-attempts=2|restart-attempts=2 restart-window=WINDOW"),
     (Feature::RestartPolicies, "restart-delay=0s|restart-delay=1m|restart-delay=10m|restart=none"),
     (Feature::Constraints, "on=labelled|on=labelled|on=NODE|on=absent|on=any|max-replicas=1"),
 ];
@@ -87,7 +98,10 @@ const SERVICES: &Templates = &[
     (Feature::Moves, "idle replicas=0 volume=data"),
     (Feature::Volumes, "db volume=data"),
     (Feature::Volumes, "shard replicas=2 volume=shard-{{.Task.Slot}}|cache replicas=2 volume=own|dump volume=data"),
-    (Feature::Standbys, "safe volume=ledger standby=auto"),
+    (
+        Feature::Standbys,
+        "safe volume=ledger standby=auto|safe volume=ledger standby=auto|safe volume=ledger standby=manual",
+    ),
     (Feature::Directories, "site reads=/site"),
     (Feature::HostNames, "rpc replicas=2 host=name"),
     (Feature::Global, "agent replicas=global"),
@@ -108,6 +122,10 @@ const STEPS: &Templates = &[
     (Feature::Stacks, "deploy STACK"),
     (Feature::Stacks, "deploy STACK|revert"),
     (Feature::Rollbacks, "rollback SERVICE"),
+    (Feature::UpdateTimes, "update web IMAGE;run 90s"),
+    (Feature::FailureRatios, "update web IMAGE;run 1m|update web IMAGE;PAUSE;kill web 1;PAUSE;kill web 2"),
+    (Feature::RollbackPolicies, "update web IMAGE;run 1m;rollback web;run 30s"),
+    (Feature::RestartLimits, "kill SERVICE 1;run 10s;kill SERVICE 1;PAUSE;run 6s;kill SERVICE 1"),
     (Feature::Removals, "remove SERVICE|remove SERVICE;PAUSE;create DEFINITION"),
     (Feature::Scaling, "update web replicas=COUNT|update web replicas=COUNT|update web replicas=0"),
     (Feature::Autoscaling, "load pool 200;run 40s|load pool 200|load pool 10"),
@@ -211,6 +229,7 @@ impl Generator {
                 "DEFINITION" => self.expand(service),
                 "COUNT" => self.expand("1|1|2|3|3|5"),
                 "VOLUME" => self.expand("data|data|data|shard-1|files"),
+                "WINDOW" => self.expand("4s|10s|20s|1m"),
                 "PAUSE" => self.expand(PAUSES),
                 "LATENCY" => self.expand("5ms|40ms|40ms|200ms|200ms|1s|3s"),
                 // A standby's margin of one second in 15 is enough for a difference of 6 %.

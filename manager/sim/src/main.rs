@@ -103,7 +103,12 @@ impl Arguments {
         for (violation, seeds) in &summary.failures {
             self.print_failure(*violation, seeds)?;
         }
-        Ok(summary.failures.is_empty())
+        // Some features alone can't reach everything.
+        let has_all_features = self.features == Feature::VARIANTS;
+        let gaps =
+            if has_all_features { summary.coverage.gaps(seeds.end.saturating_sub(seeds.start)) } else { Vec::new() };
+        gaps.iter().for_each(|gap| println!("# GAP: {gap}"));
+        Ok(summary.failures.is_empty() && gaps.is_empty())
     }
 
     fn print_failure(&self, violation: Violation, seeds: &BTreeSet<u64>) -> Result<()> {

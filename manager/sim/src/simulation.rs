@@ -1,5 +1,6 @@
 //! Runs a script. Time jumps from one event to the next.
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -15,8 +16,8 @@ use crate::world::{NodeMachine, World};
 const START: UnixTime = UnixTime::from_ns(1_800_000_000 * NS_PER_SECOND);
 /// How often `settle` looks whether the cluster has converged.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(30);
-/// Enough for an update in which five nodes download a large image in turn. Restart delays are added.
-const SETTLE_TIMEOUT: Duration = Duration::from_mins(6);
+/// Enough for an update in which five nodes download a large image in turn, with its monitor time. Restart delays are added.
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(9);
 /// More events in one `run`, for each of its seconds and ten more, are an endless loop.
 const MAX_EVENTS_PER_SECOND: u64 = 100;
 
@@ -65,12 +66,13 @@ pub fn run(script: &str, options: RunOptions) -> Result<Outcome, script::Error> 
             continue;
         }
         let step = line.parse()?;
-        match catch_unwind(AssertUnwindSafe(|| simulation.take(&step))) {
+        let result = catch_unwind(AssertUnwindSafe(|| simulation.take(&step)));
+        let text = result.as_ref().err().map(|panic| panic_text(panic.as_ref())).unwrap_or_default();
+        simulation.checkers.findings.check(Violation::Panic).require(result.is_ok(), text);
+        match result {
             Ok(Ok(())) => {}
             Ok(Err(refusal)) => simulation.print(format!("refused: {refusal}").lines().take(1)),
-            Err(panic) => {
-                let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-                simulation.checkers.findings.add(Violation::Panic, text.unwrap_or_default().replace('\n', " "));
+            Err(_) => {
                 simulation.print_events();
                 break;
             }
@@ -81,9 +83,15 @@ pub fn run(script: &str, options: RunOptions) -> Result<Outcome, script::Error> 
     Ok(Outcome { transcript, violations: findings.violations, coverage: findings.coverage, elapsed: now.since(START) })
 }
 
+fn panic_text(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+    text.unwrap_or_default().replace('\n', " ")
+}
+
 impl Simulation {
     fn take(&mut self, step: &ScriptStep) -> Result<(), Refusal> {
         let now = self.now;
+        self.checkers.before_step(step, ClusterView::new(&self.world, &self.managers, now));
         match step {
             ScriptStep::Nodes(count) => {
                 for _ in 0..*count {
@@ -100,10 +108,7 @@ impl Simulation {
             ScriptStep::Request(request) => self.managers.handle(request, now)?,
             ScriptStep::Load(service, percent) => _ = self.world.clients.load.insert(service.clone(), *percent),
             ScriptStep::Visit(node) => self.world.routers.entry = Some(node.clone()),
-            ScriptStep::Outage(begins) => {
-                self.world.routers.outage = begins.then_some(now);
-                self.world.routers.had_outage |= begins;
-            }
+            ScriptStep::Outage(begins) => self.world.routers.outage = begins.then_some(now),
             ScriptStep::Kill(service, slot) => self.world.kill(service, *slot, now),
             ScriptStep::Machine(event, name) => {
                 let machine = self.world.machines.get_mut(name).ok_or("no such machine")?;
@@ -131,10 +136,14 @@ impl Simulation {
             self.now = timers.filter(|at| *at > self.now).fold(end, Ord::min);
             self.advance();
             if self.now == end {
-                return;
+                break;
             }
         }
-        self.checkers.findings.add(Violation::Livelock, "the managers never rest");
+        self.checkers.findings.check(Violation::Livelock).require(self.now == end, "the managers never rest");
+        if self.options.compare {
+            let agree = !self.managers.leader.has_diverged;
+            self.checkers.findings.check(Violation::PlannersDiffer).require(agree, "a new planner made another plan");
+        }
     }
 
     fn settle(&mut self) {
@@ -162,9 +171,6 @@ impl Simulation {
         }
         self.world.advance(&mut self.managers, now);
         self.managers.advance(self.options.compare, now);
-        if self.managers.leader.has_diverged {
-            self.checkers.findings.add(Violation::PlannersDiffer, "a new planner makes another plan");
-        }
         self.checkers.after_event(ClusterView::new(&self.world, &self.managers, now));
         self.print_events();
     }

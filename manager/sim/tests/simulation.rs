@@ -2,8 +2,9 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::fs;
+use std::num::NonZeroUsize;
 
-use skep_sim::{Feature, RunOptions, generate, run, shrink};
+use skep_sim::{Feature, RunOptions, Search, generate, run, shrink};
 use strum::VariantArray as _;
 
 const SEEDS: u64 = 300;
@@ -26,14 +27,17 @@ fn scripts_have_their_expected_output() {
 }
 
 #[test]
-fn fixed_seeds_break_no_promise() {
-    for seed in 0..SEEDS {
-        let (script, options) =
-            (generate(seed, Feature::VARIANTS), RunOptions { compare: seed.is_multiple_of(4), trace: false });
-        if let Some(violation) = run(&script, options).unwrap().violations.first() {
-            panic!("seed {seed} shrinks to:\n{}", run(&shrink(&script, *violation), options).unwrap().transcript);
-        }
+fn fixed_seeds_break_no_promise_and_test_each_one() {
+    let search = Search { seeds: 0..SEEDS, features: Feature::VARIANTS, compare: false, threads: NonZeroUsize::MIN };
+    let summary = search.run().unwrap();
+    if let Some((violation, seeds)) = summary.failures.first_key_value() {
+        let seed = *seeds.first().unwrap();
+        let script = shrink(&generate(seed, Feature::VARIANTS), *violation);
+        let outcome = run(&script, RunOptions { compare: true, trace: false }).unwrap();
+        panic!("seed {seed} shrinks to:\n{}", outcome.transcript);
     }
+    let gaps = summary.coverage.gaps(SEEDS);
+    assert!(gaps.is_empty(), "{}\n{}", summary.coverage, gaps.join("\n"));
 }
 
 #[test]

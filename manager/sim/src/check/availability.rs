@@ -5,17 +5,15 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, Service, Task, TaskState, UpdateOrder};
+use skep_proto::v1::{Service, Task, TaskState, UpdateOrder};
 
-use super::view::{has_host_port, is_withdrawn, update_configs};
-use super::{ClusterView, Findings, Violation};
+use super::history::{History, REACTION_TIME, machine_fault};
+use super::view::{has_host_port, is_withdrawn, parallelism, tolerates_failures, update_config};
+use super::{ClusterView, Exemption, Findings, Mark, Violation};
 use crate::managers::Commit;
-use crate::script::Behaviour;
-use crate::script::{ScriptStep, UserRequest};
+use crate::script::{Behaviour, ScriptStep};
 use crate::world::{End, SlotId, TaskProcess, reserved_memory};
 
-/// For so long after a fault, the managers may act on what was true before it.
-const REACTION_TIME: Duration = Duration::from_secs(5);
 /// Enough to leave the balancers, stop, and move a volume. Not enough to download a large image.
 const MAX_GAP: Duration = Duration::from_secs(20);
 
@@ -24,95 +22,92 @@ pub(super) struct Availability {
     /// The processes whose stop was checked.
     withdrawn: BTreeSet<usize>,
     gaps: Vec<Gap>,
-    /// The number of working tasks that a broken version has replaced, by the id and revision of the service.
-    casualties: BTreeMap<(String, u64), usize>,
-    /// When the user has last changed where tasks may run.
-    placement_changed: UnixTime,
+    /// The working processes that a broken version has replaced, by the id and revision of the service.
+    casualties: BTreeMap<(String, u64), Vec<usize>>,
 }
 
 /// A slot that does not serve, because the managers have stopped its process.
 struct Gap {
     pid: usize,
     since: UnixTime,
-    /// See [`intent`].
-    intent: (u64, usize, usize),
+    /// The revision of the service at that time.
+    revision: u64,
     needs_successor: bool,
-    needs_budget: bool,
+    charge: Charge,
+}
+
+/// Whether a gap counts against the parallelism.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Charge {
+    /// The task had to stop, whatever the other slots do.
+    Free,
+    /// It counts once its successor has a node.
+    Due,
+    Counted,
+}
+
+/// Why a gap is no longer followed.
+enum GapEnd {
+    /// Another process of the slot serves or has failed, or the slot is no longer needed.
+    Closed,
+    Exempted(Exemption),
 }
 
 impl Availability {
     pub(super) fn note_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
-        if let ScriptStep::Restore
-        | ScriptStep::Request(UserRequest::Node(..) | UserRequest::Adopt(..) | UserRequest::Recover(_)) = step
-        {
-            self.gaps.clear();
-            self.placement_changed = view.now;
-        }
         if let ScriptStep::Restore = step {
             self.withdrawn.extend(0..view.world.processes.len());
             self.casualties.clear();
         }
     }
 
-    pub(super) fn check_stops(&mut self, commit: &Commit, view: ClusterView<'_>, findings: &mut Findings) {
+    /// Checks the working processes that a commit has taken from their clients.
+    pub(super) fn check_stops(
+        &mut self,
+        commit: &Commit,
+        history: &History,
+        view: ClusterView<'_>,
+        findings: &mut Findings,
+    ) {
         for (pid, process) in view.world.processes.iter().enumerate().filter(|(_, process)| process.runs()) {
             if view.state.task(process.task().id()).is_some_and(|task| is_withdrawn(&task))
                 && self.withdrawn.insert(pid)
                 && let Some(service) = view.service_of(process)
-                && commit.proposed_at > self.placement_changed.max(UnixTime::from_ns(service.revision_ns))
-                && is_voluntary(process, service, view)
+                && is_voluntary(process, service, history, view)
             {
-                self.check_stop(pid, service, view, findings);
+                let was_changed = commit.proposed_at <= UnixTime::from_ns(service.revision_ns);
+                let exemption = machine_fault(service, view.now - REACTION_TIME, view)
+                    .or(was_changed.then_some(Exemption::Request))
+                    .or_else(|| history.node_update(service, commit.proposed_at, view))
+                    .or_else(|| history.outage(process, view.now - REACTION_TIME));
+                let stop = Stop { pid, process, service, exemption };
+                self.gaps.extend(stop.check(history, view, findings));
             }
         }
     }
 
-    fn check_stop(&mut self, pid: usize, service: &Service, view: ClusterView<'_>, findings: &mut Findings) {
-        let process = &view.world.processes[pid];
-        let is_evicted = !view.allows(&process.workload.spec, process.node())
-            || !view.allows(service.spec().task(), process.node())
-                && (service.is_global() || self.placement_changed > process.started);
-        let is_moved = process.workload.volume.is_some() && view.state.moving_volumes().next().is_some();
-        let is_orderly_drain = view.is_drained(process.node())
-            && !service.is_global()
-            && (has_placed_successor(process, view) || fits_elsewhere(process, service, view));
-        if !is_evicted && !is_moved && placed_successors(process, view).any(|task| is_downloading(task, view)) {
-            findings.add(Violation::StoppedBeforeImage, process);
+    pub(super) fn check_gaps(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+        self.gaps.retain_mut(|gap| gap.check_successor(history, view, findings));
+        for at in 0..self.gaps.len() {
+            let process = &view.world.processes[self.gaps[at].pid];
+            if self.gaps[at].charge == Charge::Due && has_placed_successor(process, view) {
+                self.gaps[at].charge = Charge::Counted;
+                self.check_budget(process, view, findings);
+            }
         }
-        let mut others = view.world.processes_of(service).filter(|other| other.task().id != process.task().id);
-        let works = |other: &TaskProcess| {
-            !other.workload.is_broken() && (other.serves(view.now) || has_just_ended(other, view))
-        };
-        if !is_evicted && must_start_first(process, service) && !others.any(works) {
-            findings.add(Violation::StoppedFirst, process);
-        }
-        self.gaps.push(Gap {
-            pid,
-            since: view.now,
-            intent: intent(service, view),
-            needs_successor: !is_evicted,
-            needs_budget: !is_moved && (!is_evicted || is_orderly_drain),
-        });
     }
 
-    pub(super) fn check_gaps(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
-        self.gaps.retain(|gap| gap.is_open(view));
-        let stopped = |gap: &Gap| &view.world.processes[gap.pid];
-        let drain_time = view.world.routers.drain_time();
-        for gap in &self.gaps {
-            let process = stopped(gap);
-            let has_successor = view.world.running().any(|other| other.slot() == process.slot());
-            if gap.needs_successor && view.now.since(gap.since) > MAX_GAP + drain_time && !has_successor {
-                findings.add(Violation::NoSuccessor, format_args!("{process} was stopped {MAX_GAP:?} ago"));
-            }
-            let charged = self.gaps.iter().filter(|gap| gap.needs_budget).map(stopped);
-            let charged = charged.filter(|other| other.task().service_id == process.task().service_id);
-            let slots =
-                charged.filter(|other| has_placed_successor(other, view)).unique_by(|other| other.slot()).collect_vec();
-            if view.service_of(process).is_some_and(|service| slots.len() > budget(service)) {
-                findings.add(Violation::OverBudget, slots.iter().join(", "));
-            }
-        }
+    fn check_budget(&self, process: &TaskProcess, view: ClusterView<'_>, findings: &mut Findings) {
+        let Some(service) = view.service_of(process) else { return };
+        let counted = self.gaps.iter().filter(|gap| gap.charge == Charge::Counted);
+        let slots = counted
+            .map(|gap| &view.world.processes[gap.pid])
+            .filter(|other| other.task().service_id == service.id && has_placed_successor(other, view))
+            .unique_by(|other| other.slot())
+            .collect_vec();
+        findings.mark_if(slots.len() > 1, Mark::ParallelStops);
+        let budget = parallelism(&update_config(service));
+        findings.check(Violation::OverBudget).require(slots.len() <= budget, slots.iter().format(", "));
     }
 
     /// A broken version is never verified, so it gets no further than the slots that try it first.
@@ -120,83 +115,157 @@ impl Availability {
         &mut self,
         new: &TaskProcess,
         earlier: &[TaskProcess],
+        history: &History,
         view: ClusterView<'_>,
         findings: &mut Findings,
     ) {
         let Some(service) = view.service_of(new).filter(|service| new.workload.is_broken() && !service.is_job()) else {
             return;
         };
-        let Some(old) = earlier.iter().rfind(|process| process.slot() == new.slot()) else { return };
+        let Some((pid, old)) = earlier.iter().enumerate().rfind(|(_, process)| process.slot() == new.slot()) else {
+            return;
+        };
         let changed = UnixTime::from_ns(service.revision_ns);
         let was_working = old.workload.program.is_healthy()
             && old.started + REACTION_TIME < changed
             && (old.runs() || old.has_ended_after(changed));
-        let is_excused = update_configs(service).any(|config| config.failure_action() == FailureAction::Continue)
-            || new.task().meta().created_at() < changed
-            // During an outage, the old version answers with errors too.
-            || new.workload.program == Behaviour::Errors && view.world.routers.had_outage
-            || !view.world.is_fault_free_since(changed - REACTION_TIME);
-        if was_working && !is_excused {
-            let count = self.casualties.entry((service.id.clone(), service.revision)).or_default();
-            *count += 1;
-            if *count > budget(service) {
-                let is_restart = old.has_ended_as(End::Killed);
-                let violation = if is_restart { Violation::BrokenRestart } else { Violation::BrokenVersionSpreads };
-                findings.add(violation, format_args!("{new} replaces working task number {count}"));
-            }
+        if !was_working || new.task().meta().created_at() < changed || tolerates_failures(service) {
+            return;
         }
+        let casualties = self.casualties.entry((service.id.clone(), service.revision)).or_default();
+        // The slot of a global service ends with the drain of its node, and another one has to try the version.
+        let slot_has_ended = |pid: &usize| history.was_node_updated(view.world.processes[*pid].node(), changed);
+        casualties.retain(|pid| !(service.is_global() && slot_has_ended(pid)));
+        casualties.push(pid);
+        let count = casualties.len();
+        let is_restart = old.has_ended_as(End::Killed);
+        findings
+            .check(if is_restart { Violation::BrokenRestart } else { Violation::BrokenVersionSpreads })
+            .exempt_for(history.masked_errors(service, view))
+            .exempt_for(machine_fault(service, changed - REACTION_TIME, view))
+            .require(
+                count <= parallelism(&update_config(service)),
+                format_args!("{new} replaces working task number {count}"),
+            );
+    }
+}
+
+/// The decision to stop a process that works.
+struct Stop<'a> {
+    pid: usize,
+    process: &'a TaskProcess,
+    service: &'a Service,
+    exemption: Option<Exemption>,
+}
+
+impl Stop<'_> {
+    /// Returns the gap that has to be followed.
+    fn check(&self, history: &History, view: ClusterView<'_>, findings: &mut Findings) -> Option<Gap> {
+        let Self { pid, process, service, exemption } = *self;
+        let is_evicted = self.is_eviction(history, view);
+        let is_moved = process.workload.volume.is_some() && history.volume_move(service, view.now, view).is_some();
+        if !is_evicted && !is_moved {
+            let is_early = placed_successors(process, view).any(|task| is_downloading(task, view));
+            findings.check(Violation::StoppedBeforeImage).exempt_for(exemption).require(!is_early, process);
+        }
+        if !is_evicted && must_start_first(process, service) {
+            findings
+                .check(Violation::StoppedFirst)
+                .exempt_for(exemption)
+                .exempt_for(history.masked_errors(service, view))
+                .require(has_working_successor(process, service, view), process);
+        }
+        let is_orderly_drain = view.is_drained(process.node())
+            && !service.is_global()
+            && (has_placed_successor(process, view) || fits_elsewhere(process, service, view));
+        let charge = if !is_moved && (!is_evicted || is_orderly_drain) { Charge::Due } else { Charge::Free };
+        if let Some(reason) = exemption {
+            findings.check(Violation::NoSuccessor).skip(reason);
+            findings.check(Violation::OverBudget).skip(reason);
+            return None;
+        }
+        Some(Gap { pid, since: view.now, revision: service.revision, needs_successor: !is_evicted, charge })
+    }
+
+    /// Whether a change of its node, and not of its service, makes the process leave.
+    fn is_eviction(&self, history: &History, view: ClusterView<'_>) -> bool {
+        let Self { process, service, .. } = *self;
+        let follows_node = service.is_global() || history.was_node_updated(process.node(), process.started);
+        !view.allows(&process.workload.spec, process.node())
+            || (follows_node && !view.allows(service.spec().task(), process.node()))
     }
 }
 
 impl Gap {
-    /// A gap ends when another process of its slot serves or has failed, or when the circumstances change.
-    fn is_open(&self, view: ClusterView<'_>) -> bool {
+    /// Returns whether the gap is still open.
+    fn check_successor(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) -> bool {
+        let stopped = &view.world.processes[self.pid];
+        let end = self.end(history, view);
+        let is_overdue = view.now.since(self.since) > MAX_GAP + view.world.routers.drain_time() + history.slack();
+        if self.needs_successor && (end.is_some() || is_overdue) {
+            self.needs_successor = false;
+            let has_successor = view.world.running().any(|other| other.slot() == stopped.slot());
+            let exemption = if let Some(GapEnd::Exempted(reason)) = end { Some(reason) } else { None };
+            findings
+                .check(Violation::NoSuccessor)
+                .exempt_for(exemption)
+                .require(end.is_some() || has_successor, format_args!("{stopped} was stopped {MAX_GAP:?} ago"));
+        }
+        end.is_none()
+    }
+
+    fn end(&self, history: &History, view: ClusterView<'_>) -> Option<GapEnd> {
         let stopped = &view.world.processes[self.pid];
         let Some(service) = view.service_of(stopped).filter(|service| service.yields_to.is_empty()) else {
-            return false;
+            return Some(GapEnd::Closed);
         };
-        let mut others = view.world.processes_of(service).filter(|other| other.task().id != stopped.task().id);
-        let closes = |other: &TaskProcess| {
-            let has_failed = other.has_ended_after(self.since - REACTION_TIME) && !other.has_ended_as(End::Stopped);
-            // It misses its readiness timeout, and the user has asked to go on after failures.
-            let is_given_up = other.workload.program == Behaviour::Warming
-                && update_configs(service).any(|config| config.failure_action() == FailureAction::Continue);
-            other.serves(view.now) || has_failed || other.runs() && (other.workload.is_broken() || is_given_up)
-        };
-        self.intent == intent(service, view)
-            && view.world.is_fault_free_since(self.since)
-            && is_slot_needed(stopped, service, view)
-            && !others.any(|other| other.slot() == stopped.slot() && closes(other))
+        let mut slot = view.world.processes_of(service).filter(|other| other.slot() == stopped.slot());
+        let is_filled =
+            slot.any(|other| other.task().id != stopped.task().id && self.is_closed_by(other, service, view));
+        if is_filled || !is_slot_needed(stopped, service, view) {
+            return Some(GapEnd::Closed);
+        }
+        let has_data_fault = stopped.workload.volume.iter().any(|name| history.has_data_fault(name, self.since));
+        (service.revision != self.revision)
+            .then_some(Exemption::Request)
+            .or(has_data_fault.then_some(Exemption::DataFault))
+            .or_else(|| history.restore(self.since))
+            .or_else(|| machine_fault(service, self.since, view))
+            .or_else(|| history.node_update(service, self.since, view))
+            .or_else(|| history.outage(stopped, self.since))
+            .map(GapEnd::Exempted)
+    }
+
+    fn is_closed_by(&self, other: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
+        let has_failed = other.has_ended_after(self.since - REACTION_TIME) && !other.has_ended_as(End::Stopped);
+        // It misses its readiness timeout, and the user has asked to go on after failures.
+        let is_given_up = other.workload.program == Behaviour::Warming && tolerates_failures(service);
+        other.serves(view.now) || has_failed || (other.runs() && (other.workload.is_broken() || is_given_up))
     }
 }
 
-/// What the user wants of a service: its revision, its size, and the number of its possible nodes.
-fn intent(service: &Service, view: ClusterView<'_>) -> (u64, usize, usize) {
-    (service.revision, view.wanted(service), view.allowed_nodes(service).count())
-}
-
 /// A replica that can run anywhere does not wait for a machine that is gone.
-pub(super) fn check_failover(view: ClusterView<'_>, last_intervention: UnixTime, findings: &mut Findings) {
+pub(super) fn check_failover(history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    let since = view.now - MAX_GAP;
     let is_movable =
         |task: &Task| task.slot != 0 && view.state.spec_of(task).is_some_and(|spec| spec.container().mounts.is_empty());
-    let is_lasting = view.now.since(last_intervention) > MAX_GAP;
-    for machine in view.world.machines.values().filter(|machine| is_lasting && machine.is_unreachable) {
-        if let Some(task) =
-            view.state.tasks().find(|task| task.node_id == machine.name && !is_withdrawn(task) && is_movable(task))
-        {
-            findings.add(Violation::NoFailover, &task.name);
-        }
+    for machine in view.world.machines.values().filter(|machine| machine.is_unreachable && machine.last_event < since) {
+        let mut tasks = view.state.tasks().filter(|task| task.node_id == machine.name);
+        let waiting = tasks.find(|task| !is_withdrawn(task) && is_movable(task));
+        findings
+            .check(Violation::NoFailover)
+            .exempt_for(history.election(since))
+            .require(waiting.is_none(), waiting.map_or("", |task| &task.name));
     }
 }
 
 /// Whether the managers knew that the process worked, and its service still needs the slot.
-fn is_voluntary(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
-    process.serves(view.now - Duration::from_secs(2))
+fn is_voluntary(process: &TaskProcess, service: &Service, history: &History, view: ClusterView<'_>) -> bool {
+    process.serves(view.now - process.probe_time() - history.slack())
         && process.workload.program.is_healthy()
         && !service.is_job()
         && service.yields_to.is_empty()
         && is_slot_needed(process, service, view)
-        && view.world.is_fault_free_since(view.now - REACTION_TIME)
 }
 
 fn is_slot_needed(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
@@ -208,18 +277,25 @@ fn is_slot_needed(process: &TaskProcess, service: &Service, view: ClusterView<'_
 /// Whether none of the reasons applies for which start-first may become stop-first.
 fn must_start_first(process: &TaskProcess, service: &Service) -> bool {
     let task = service.spec().task();
-    update_configs(service).all(|config| config.order() == UpdateOrder::StartFirst)
-        && update_configs(service).all(|config| config.failure_action() != FailureAction::Continue)
-        && service.spec().replicas() == Some(1)
-        && !(service.labels().contains_key("skep.update") && reserved_memory(task) > 0)
+    // Without room for both tasks, only the single replica of a service with a fixed order waits.
+    let never_yields = service.spec().replicas() == Some(1) && !service.labels().contains_key("skep.update");
+    update_config(service).order() == UpdateOrder::StartFirst
+        && service.spec().replicas().is_some()
+        && (never_yields || reserved_memory(task) == 0)
         && process.workload.volume.is_none()
         && !has_host_port(service)
         && task.placement().max_replicas == 0
         && task.networks.is_empty()
 }
 
-fn has_just_ended(process: &TaskProcess, view: ClusterView<'_>) -> bool {
-    process.has_ended_after(view.now - REACTION_TIME)
+/// Whether another process of the slot works, as far as the managers can know and the user insists.
+fn has_working_successor(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
+    let slot = view.world.processes_of(service).filter(|other| other.slot() == process.slot());
+    slot.filter(|other| other.task().id != process.task().id).any(|other| {
+        let has_just_ended = other.has_ended_after(view.now - REACTION_TIME);
+        let works = !other.workload.is_broken() && (other.serves(view.now) || has_just_ended);
+        works || (tolerates_failures(service) && (other.runs() || has_just_ended))
+    })
 }
 
 fn has_placed_successor(process: &TaskProcess, view: ClusterView<'_>) -> bool {
@@ -247,9 +323,4 @@ fn fits_elsewhere(process: &TaskProcess, service: &Service, view: ClusterView<'_
         && spec.networks.is_empty()
         && spec.container().mounts.is_empty()
         && process.task().host_ports.is_empty()
-}
-
-fn budget(service: &Service) -> usize {
-    let slots = |parallelism| if parallelism == 0 { usize::MAX } else { parallelism as usize };
-    update_configs(service).map(|config| slots(config.parallelism)).max().unwrap_or(1)
 }

@@ -1,61 +1,78 @@
 //! Each lasting fault has a condition, and each condition has a fault.
 
+use std::cell::LazyCell;
+use std::fmt::Display;
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Condition, ConditionKind as Kind, Service};
+use skep_proto::v1::{Condition, ConditionKind as Kind, RestartCondition, Service};
 
-use super::{ClusterView, Findings, Violation};
+use super::history::{History, is_fault_free, machine_fault};
+use super::{ClusterView, Exemption, Findings, Violation};
 use crate::managers;
-use crate::world::{NodeMachine, TaskProcess};
+use crate::world::{End, NodeMachine, TaskProcess};
 
 /// What has not changed for this time is lasting.
 const LASTING: Duration = Duration::from_secs(15);
-/// A standby takes over within this time, or a condition says why not.
-const FAILOVER_TIME: Duration = Duration::from_secs(30);
 
-pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, findings: &mut Findings) {
+pub(super) fn check(history: &History, view: ClusterView<'_>, findings: &mut Findings) {
     let since = view.now - LASTING;
-    if last_intervention > since {
-        return;
-    }
-    let conditions = managers::status(view.state, view.now);
+    let conditions = LazyCell::new(|| managers::status(view.state, view.now));
     let kinds_of = |name: &str| -> Vec<Kind> {
         conditions.iter().filter(|condition| condition.subject().name == name).map(Condition::kind).collect()
     };
     for machine in view.world.machines.values().filter(|machine| machine.last_event < since) {
-        check_machine(machine, &kinds_of(&machine.name), findings);
+        let comparison = Comparison { exemption: history.election(since), findings };
+        check_machine(machine, &kinds_of(&machine.name), comparison);
     }
-    let is_lost = |machine: &NodeMachine| machine.is_unreachable && !machine.reaches_peers();
-    for volume in view.state.volumes_with_standby() {
-        let is_excused = |kind: &Kind| matches!(kind, Kind::Unprotected | Kind::MoveFailed);
-        if last_intervention <= view.now - FAILOVER_TIME
-            && view.world.machines.get(&volume.node_id).is_some_and(is_lost)
-            && volume.standby.as_ref().is_some_and(|standby| standby.is_fenced)
-            && !volume.services.is_empty()
-            && !kinds_of(&volume.id).iter().any(is_excused)
-        {
-            findings.add(Violation::NoFailover, format_args!("volume {}", volume.id));
-        }
+    for service in view.services().filter(|service| !service.is_job() && is_steady(service, since, view)) {
+        let is_routed = service.spec().task_http_port().is_some() || view.world.processes_of(service).any(is_routed);
+        let exemption = history
+            .election(since)
+            .or_else(|| machine_fault(service, since, view))
+            .or_else(|| history.node_update(service, since, view))
+            .or((is_routed && history.have_clients_changed(since)).then_some(Exemption::Recent));
+        check_service(service, &kinds_of(service.name()), history, view, Comparison { exemption, findings });
     }
+}
+
+/// Compares the faults of one subject with its conditions.
+struct Comparison<'a> {
+    exemption: Option<Exemption>,
+    findings: &'a mut Findings,
+}
+
+impl Comparison<'_> {
+    /// For a fault that is real.
+    fn require_shown(&mut self, is_shown: bool, fault: impl Display) {
+        self.findings.check(Violation::MissingCondition).exempt_for(self.exemption).require(is_shown, fault);
+    }
+
+    /// For a fault that is not.
+    fn require_absent(&mut self, is_shown: bool, truth: impl Display) {
+        self.findings.check(Violation::FalseCondition).exempt_for(self.exemption).require(!is_shown, truth);
+    }
+}
+
+fn is_routed(process: &TaskProcess) -> bool {
+    process.runs() && process.workload.is_routed()
+}
+
+/// Whether neither a service nor its processes have changed since this moment.
+fn is_steady(service: &Service, since: UnixTime, view: ClusterView<'_>) -> bool {
     let drain_start = since - view.world.routers.drain_time();
     let has_just_left = |process: &TaskProcess| {
         view.state.task(process.task().id()).is_some_and(|task| process.runs() && task.deregistered_at() > drain_start)
     };
-    let is_steady =
-        |process: &TaskProcess| process.started < since && !process.has_ended_after(since) && !has_just_left(process);
-    for service in view.services().filter(|service| !service.is_job() && service.meta().updated_at() < since) {
-        if view.world.is_fault_free_since(since) && view.world.processes_of(service).all(is_steady) {
-            check_service(service, &kinds_of(service.name()), view, findings);
-        }
-    }
+    let has_changed =
+        |process: &TaskProcess| process.started >= since || process.has_ended_after(since) || has_just_left(process);
+    service.meta().updated_at() < since && !view.world.processes_of(service).any(has_changed)
 }
 
-fn check_machine(machine: &NodeMachine, kinds: &[Kind], findings: &mut Findings) {
-    let mut compare = |fault: &str, is_real, is_shown| match (is_real, is_shown) {
-        (true, false) => findings.add(Violation::MissingCondition, format_args!("{} is {fault}", machine.name)),
-        (false, true) => findings.add(Violation::FalseCondition, format_args!("{} is not {fault}", machine.name)),
-        _ => {}
+fn check_machine(machine: &NodeMachine, kinds: &[Kind], mut comparison: Comparison<'_>) {
+    let mut compare = |fault: &str, is_real, is_shown| match is_real {
+        true => comparison.require_shown(is_shown, format_args!("{} is {fault}", machine.name)),
+        false => comparison.require_absent(is_shown, format_args!("{} is not {fault}", machine.name)),
     };
     compare(
         "absent",
@@ -67,31 +84,51 @@ fn check_machine(machine: &NodeMachine, kinds: &[Kind], findings: &mut Findings)
     }
 }
 
-fn check_service(service: &Service, kinds: &[Kind], view: ClusterView<'_>, findings: &mut Findings) {
+fn check_service(
+    service: &Service,
+    kinds: &[Kind],
+    history: &History,
+    view: ClusterView<'_>,
+    mut comparison: Comparison<'_>,
+) {
     let (name, wanted) = (service.name(), view.wanted(service));
-    let serving = view.world.processes_of(service).filter(|process| process.serves(view.now)).count();
-    if serving < wanted && kinds.is_empty() {
-        findings.add(Violation::MissingCondition, format_args!("{serving} of {wanted} tasks of {name} serve"));
+    check_requests(service, kinds.contains(&Kind::RequestsFail), view, &mut comparison);
+    let serves = |process: &&TaskProcess| process.serves(view.now) && view.is_in_service(process);
+    let current = view.current_processes(service).filter(serves).count();
+    if wanted > 0 && current >= wanted {
+        let has_shortage = kinds.iter().any(|kind| matches!(kind, Kind::Failed | Kind::Degraded | Kind::Starting));
+        comparison.require_absent(has_shortage, format_args!("{name} is {kinds:?}, but all its tasks serve"));
     }
-    let routers = &view.world.routers;
+    let serving = view.world.processes_of(service).filter(|process| process.serves(view.now)).count();
+    let may_finish = service.spec().task().restart().condition() != RestartCondition::Any;
+    let finished =
+        view.world.processes_of(service).filter(|process| may_finish && process.has_ended_as(End::Succeeded));
+    if serving + finished.count() < wanted {
+        // Without clients, only the comparison with the former version could have shown errors.
+        comparison.exemption = comparison.exemption.or_else(|| history.masked_errors(service, view));
+        comparison.require_shown(!kinds.is_empty(), format_args!("{serving} of {wanted} tasks of {name} serve"));
+    }
+}
+
+fn check_requests(service: &Service, is_shown: bool, view: ClusterView<'_>, comparison: &mut Comparison<'_>) {
+    let (name, routers) = (service.name(), &view.world.routers);
     let failing: Vec<bool> = routers
         .targets_of(&service.id, &view.world.processes)
         .map(|(process, _)| routers.failing_for(process, view.now).is_some())
         .collect();
-    let is_visited = routers.entry.as_ref().is_none_or(|entry| view.world.machines.contains_key(entry));
-    match kinds.contains(&Kind::RequestsFail) {
-        false if is_visited && !failing.is_empty() && !failing.contains(&false) => {
-            findings.add(Violation::MissingCondition, format_args!("all requests of {name} fail"))
+    let is_visited = routers.entry.as_ref().is_none_or(|entry| {
+        view.world.machines.get(entry).is_some_and(|machine| is_fault_free(machine, view.now - LASTING))
+    });
+    if failing.contains(&true) {
+        if is_visited && !failing.contains(&false) {
+            comparison.require_shown(is_shown, format_args!("all requests of {name} fail"));
         }
-        true if !failing.contains(&true) => {
-            findings.add(Violation::FalseCondition, format_args!("no request of {name} fails"))
-        }
-        _ => {}
-    }
-    let is_complete =
-        wanted > 0 && view.current_processes(service).filter(|process| process.serves(view.now)).count() >= wanted;
-    let shortage = kinds.iter().find(|kind| matches!(kind, Kind::Failed | Kind::Degraded | Kind::Starting));
-    if let Some(kind) = shortage.filter(|_| is_complete) {
-        findings.add(Violation::FalseCondition, format_args!("{name} is {kind:?}, but all its tasks serve"));
+    } else if view.world.processes_of(service).any(|process| process.runs() && process.workload.has_port()) {
+        // A machine whose daemon is away takes requests, and may send them to former tasks.
+        let is_outdated = |machine: &NodeMachine| !is_fault_free(machine, view.now - LASTING);
+        let exemption = view.world.machines.values().any(is_outdated).then_some(Exemption::MachineFault);
+        let mut comparison =
+            Comparison { exemption: comparison.exemption.or(exemption), findings: comparison.findings };
+        comparison.require_absent(is_shown, format_args!("no request of {name} fails"));
     }
 }

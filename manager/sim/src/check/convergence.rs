@@ -1,18 +1,22 @@
 //! After the faults have ended, everything converges. Each plan equals its outcome.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_proto::id::NetworkId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateOrder, UpdateState};
 
-use super::view::{has_healthy_program, has_host_port, volume_of};
-use super::{ClusterView, Findings, Violation};
+use super::history::{History, REACTION_TIME, is_fault_free};
+use super::view::{has_healthy_program, has_host_port, update_config, volume_of};
+use super::{ClusterView, Exemption, Findings, Violation};
 use crate::managers::{Commit, Proposer};
-use crate::script::MEMORY_BYTES;
-use crate::script::{MachineEvent, NETWORK, ScriptStep, UserRequest};
-use crate::world::{End, TaskProcess, reserved_memory};
+use crate::script::{MEMORY_BYTES, NETWORK};
+use crate::world::{End, NodeMachine, TaskProcess, reserved_memory};
+
+/// How long the deployments of scripts wait for a service.
+const DEPLOYMENT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The small network has 13 addresses. A task may need three: for itself, its node and its service.
 const MAX_USED_ADDRESSES: u32 = 10;
@@ -22,145 +26,181 @@ const COMMIT_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Convergence {
-    /// Tasks with volumes may have to wait for a decision of the user.
-    is_data_in_doubt: bool,
-    /// Tasks may have failed before they had a process.
-    was_disk_full: bool,
-    /// New tasks may have failed their probes, while no old one could show that it fails them too.
-    had_outage: bool,
     /// By the time of their start.
-    failed_deployments: BTreeSet<i64>,
+    ended_deployments: BTreeSet<i64>,
 }
 
 impl Convergence {
-    pub(super) fn note_step(&mut self, step: &ScriptStep) {
-        match step {
-            ScriptStep::Machine(MachineEvent::LoseVolumes | MachineEvent::Reset, _)
-            | ScriptStep::Request(UserRequest::Adopt(..) | UserRequest::Recover(_))
-            | ScriptStep::Restore => self.is_data_in_doubt = true,
-            ScriptStep::Machine(MachineEvent::FillDisk, _) => self.was_disk_full = true,
-            ScriptStep::Outage(true) => self.had_outage = true,
-            _ => {}
-        }
-    }
-
-    pub(super) fn check(&self, view: ClusterView<'_>, findings: &mut Findings) {
-        for volume in view.state.moving_volumes().filter(|_| !self.is_data_in_doubt) {
-            findings.add(Violation::Endless, format_args!("the move of {}", volume.id));
-        }
-        for service in view.state.services().filter(|service| service.removing || service.one_off().is_some()) {
-            findings.add(Violation::Endless, format_args!("the removal of {}", service.name()));
-        }
-        let deployments = view.state.stacks().flat_map(|stack| &stack.deployments);
-        for deployment in deployments.filter(|deployment| deployment.result() == DeploymentResult::Deploying) {
-            findings.add(Violation::Endless, format_args!("the deployment of revision {}", deployment.number));
-        }
-        for process in view.world.running().filter(|process| is_unwanted(process, view)) {
-            findings.add(Violation::SurplusTasks, process);
-        }
-        for service in view.services().filter(|service| self.can_converge(service, view)) {
-            match service.update_status().state() {
-                UpdateState::Paused | UpdateState::RollbackPaused => self.check_pause(service, view, findings),
-                _ => check_service(service, view, findings),
-            }
-        }
-    }
-
-    /// Checks the deployments that have just failed, and that nothing has disturbed.
-    pub(super) fn check_failures(
-        &mut self,
-        last_intervention: UnixTime,
-        view: ClusterView<'_>,
-        findings: &mut Findings,
-    ) {
-        let has_just_succeeded = |process: &TaskProcess| {
-            process.has_ended_as(End::Succeeded) && process.has_ended_after(view.now - COMMIT_TIME)
-        };
+    /// Checks the deployments that have just ended.
+    pub(super) fn check_failures(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
         for deployment in view.state.stacks().flat_map(|stack| &stack.deployments) {
             if deployment.result() == DeploymentResult::Failed
-                && self.failed_deployments.insert(deployment.started_ns)
-                && last_intervention <= deployment.started_at()
-                && view.world.is_fault_free_since(deployment.started_at())
-                && !(self.was_disk_full || self.had_outage)
-                // The managers may have decided while the job still used its resources.
-                && !view.world.processes.iter().any(has_just_succeeded)
+                && self.ended_deployments.insert(deployment.started_ns)
                 && let Some(service) = view.services().find(|service| service.name() == deployment.failed_service)
                 && service.failed_revision == 0
                 && service.spec_ns >= deployment.started_ns
-                && self.can_converge(service, view)
+                && should_work(service)
             {
-                findings.add(Violation::NeedlessFailure, &deployment.cause);
+                let since = deployment.started_at();
+                findings
+                    .check(Violation::NeedlessFailure)
+                    .exempt_for(obstacle(service, history, view))
+                    .exempt_for(cause_of_failure(service, since, history, view))
+                    .exempt_for(history.disturbance(service, since - REACTION_TIME, view))
+                    .exempt_if(may_have_lacked_room(service, since, history, view), Exemption::NoRoom)
+                    .exempt_if(may_exceed_timeout(service, view), Exemption::Policy)
+                    .require(false, &deployment.cause);
+            }
+            let is_success = deployment.result() == DeploymentResult::Deployed;
+            if is_success && self.ended_deployments.insert(deployment.started_ns) {
+                findings.check(Violation::NeedlessFailure).require(true, "");
             }
         }
     }
+}
 
-    /// Whether it is certain that nothing prevents another task of the service.
-    fn can_converge(&self, service: &Service, view: ClusterView<'_>) -> bool {
-        let task = service.spec().task();
-        let suits = |node: &str| view.allows(task, node) && has_room(service, node, view);
-        let mut nodes = view.world.machines.keys();
-        let has_node = match volume_of(task) {
-            Some(_) => !self.is_data_in_doubt && nodes.all(|node| suits(node)) && !has_limited_sharer(service, view),
-            None if service.is_global() => view.allowed_nodes(service).all(suits),
-            None => nodes.any(|node| suits(node)),
-        };
-        let has_address = task.networks.is_empty() || promised_addresses(view) <= MAX_USED_ADDRESSES;
-        let restarts = task.restart().condition() != RestartCondition::None && task.restart().max_attempts == 0;
-        has_node && has_address && restarts && has_healthy_program(service) && service.yields_to.is_empty()
+/// Checks a cluster whose faults have ended long ago.
+pub(super) fn check(history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    for volume in view.state.volumes() {
+        findings
+            .check(Violation::Endless)
+            .exempt_if(history.has_data_fault(volume.name(), UnixTime::EPOCH), Exemption::DataFault)
+            .require(volume.moving.is_none(), format_args!("the move of {}", volume.id));
     }
-
-    fn check_pause(&self, service: &Service, view: ClusterView<'_>, findings: &mut Findings) {
+    for service in view.state.services() {
+        let is_ending = service.removing || service.one_off().is_some();
+        findings.check(Violation::Endless).require(!is_ending, format_args!("the removal of {}", service.name()));
+    }
+    for deployment in view.state.stacks().flat_map(|stack| &stack.deployments) {
+        findings.check(Violation::Endless).require(
+            deployment.result() != DeploymentResult::Deploying,
+            format_args!("the deployment of revision {}", deployment.number),
+        );
+    }
+    for process in view.world.running() {
+        findings.check(Violation::SurplusTasks).require(!is_unwanted(process, view), process);
+    }
+    for service in view.services().filter(|service| should_work(service)) {
+        let exemption = obstacle(service, history, view);
+        let is_paused = matches!(service.update_status().state(), UpdateState::Paused | UpdateState::RollbackPaused);
         let began = service.update_status().started_at().min(UnixTime::from_ns(service.spec_ns));
-        let was_killed = |process: &TaskProcess| process.has_ended_as(End::Killed) && process.has_ended_after(began);
-        let is_excused = self.was_disk_full || self.had_outage || self.is_data_in_doubt;
-        if !is_excused && !view.current_processes(service).any(was_killed) {
-            findings.add(Violation::NeedlessPause, service.name());
+        findings
+            .check(Violation::NeedlessPause)
+            .exempt_for(exemption)
+            .exempt_for(cause_of_failure(service, began, history, view))
+            .require(!is_paused, service.name());
+        if !is_paused {
+            check_service(service, exemption, view, findings);
         }
     }
 }
 
 pub(super) fn check_plan(commit: &Commit, findings: &mut Findings) {
     if commit.was_current && !matches!(commit.proposer, Proposer::Node(_)) {
-        for refusal in commit.reply.refusal.iter().chain(&commit.reply.left_out) {
-            findings.add(Violation::RefusedPlan, format_args!("{:?}: {}", commit.proposer, refusal.message));
-        }
+        let refusal = commit.reply.refusal.iter().chain(&commit.reply.left_out).next();
+        let message = refusal.map_or("", |refusal| &refusal.message);
+        findings
+            .check(Violation::RefusedPlan)
+            .require(refusal.is_none(), format_args!("{:?}: {message}", commit.proposer));
     }
 }
 
-fn check_service(service: &Service, view: ClusterView<'_>, findings: &mut Findings) {
+fn should_work(service: &Service) -> bool {
+    has_healthy_program(service) && service.yields_to.is_empty()
+}
+
+/// What may prevent another task of the service now.
+fn obstacle(service: &Service, history: &History, view: ClusterView<'_>) -> Option<Exemption> {
+    let task = service.spec().task();
+    let suits = |node: &str| view.allows(task, node) && has_room(service, node, view);
+    let mut nodes = view.world.machines.keys();
+    let has_node = match volume_of(task) {
+        Some(_) => nodes_for_volume(service, view).all(suits) && !has_limited_sharer(service, view),
+        None if service.is_global() => view.allowed_nodes(service).all(suits),
+        None => nodes.any(|node| suits(node)),
+    };
+    let has_address = task.networks.is_empty() || promised_addresses(view) <= MAX_USED_ADDRESSES;
+    let limits_restarts = task.restart().condition() == RestartCondition::None || task.restart().max_attempts != 0;
+    let has_failed = |task: &Arc<Task>| task.observed().is_terminal() && task.deregistered_version == 0;
+    let may_stay_down = limits_restarts && view.state.tasks_of_service(service.id()).any(has_failed);
+    (!has_node || !has_address)
+        .then_some(Exemption::NoRoom)
+        .or(may_stay_down.then_some(Exemption::Policy))
+        .or_else(|| history.data_fault(service, view))
+}
+
+/// The nodes on which a service with a volume may have to run.
+fn nodes_for_volume<'a>(service: &'a Service, view: ClusterView<'a>) -> impl Iterator<Item = &'a str> {
+    let records = view.state.volumes().filter(|volume| view.mounts(service, volume.name()));
+    let homes: Vec<&str> = records.map(|volume| volume.node_id.as_str()).collect();
+    let has_home = view.wanted(service) == 1 && homes.len() == 1;
+    view.world.machines.keys().map(String::as_str).filter(move |node| !has_home || homes.contains(node))
+}
+
+/// What can have made a task with a healthy program fail.
+fn cause_of_failure(service: &Service, since: UnixTime, history: &History, view: ClusterView<'_>) -> Option<Exemption> {
+    let was_killed = |process: &TaskProcess| process.has_ended_as(End::Killed) && process.has_ended_after(since);
+    view.current_processes(service)
+        .any(was_killed)
+        .then_some(Exemption::Kill)
+        .or_else(|| history.start_failure(service, since, view))
+        .or_else(|| view.current_processes(service).find_map(|process| history.outage(process, since)))
+}
+
+/// Whether the room that a service has now may have become free while the managers decided.
+fn may_have_lacked_room(service: &Service, since: UnixTime, history: &History, view: ClusterView<'_>) -> bool {
+    let task = service.spec().task();
+    let needs_room = reserved_memory(task) > 0 || has_host_port(service) || !task.networks.is_empty();
+    let has_just_ended = |process: &TaskProcess| process.has_ended_after(view.now - history.slack());
+    let is_unusable = |machine: &NodeMachine| {
+        !is_fault_free(machine, since - REACTION_TIME)
+            || machine.disk.is_full
+            || history.was_node_updated(&machine.name, since)
+    };
+    let suitable = view.allowed_nodes(service).filter(|node| has_room(service, node, view));
+    let mut suitable = suitable.map(|node| &view.world.machines[node]);
+    (needs_room && view.world.processes.iter().any(has_just_ended))
+        || if volume_of(task).is_some() { suitable.any(is_unusable) } else { suitable.all(is_unusable) }
+}
+
+/// Whether the user's own delays can add up to the timeout of a deployment.
+fn may_exceed_timeout(service: &Service, view: ClusterView<'_>) -> bool {
+    let config = update_config(service);
+    2 * config.monitor() + config.delay() * view.wanted(service) as u32 >= DEPLOYMENT_TIMEOUT / 2
+}
+
+fn check_service(service: &Service, exemption: Option<Exemption>, view: ClusterView<'_>, findings: &mut Findings) {
     let (name, wanted) = (service.name(), view.wanted(service));
     let counts = |process: &&TaskProcess| {
         if service.is_job() { process.has_ended_as(End::Succeeded) } else { process.serves(view.now) }
     };
     let working = view.current_processes(service).filter(counts).count();
-    let running = view.world.processes_of(service).filter(|process| process.runs()).count();
-    let is_updating = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted);
-    if working < wanted && !service.has_run {
-        findings.add(Violation::MissingTasks, format_args!("{name} has {working} of {wanted} tasks of its version"));
-    } else if running > wanted && !service.is_global() {
-        findings.add(Violation::SurplusTasks, format_args!("{name} has {running} of {wanted} tasks"));
-    } else if is_updating || service.rebalancing {
-        findings.add(Violation::Endless, format_args!("the replacement of the tasks of {name}"));
+    findings.check(Violation::MissingTasks).exempt_for(exemption).require(
+        working >= wanted || service.has_run,
+        format_args!("{name} has {working} of {wanted} tasks of its version"),
+    );
+    if !service.is_global() {
+        let running = view.world.processes_of(service).filter(|process| process.runs()).count();
+        findings
+            .check(Violation::SurplusTasks)
+            .exempt_for(exemption)
+            .require(running <= wanted, format_args!("{name} has {running} of {wanted} tasks"));
     }
+    let is_updating = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted);
+    findings
+        .check(Violation::Endless)
+        .exempt_for(exemption)
+        .require(!is_updating && !service.rebalancing, format_args!("the replacement of the tasks of {name}"));
 }
 
 /// Whether its service is gone, its node is drained, or no version of the service allows that node. A job may finish.
 fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     let Some(service) = view.service_of(process) else { return true };
-    let node = process.node();
-    // A task stays with its volume, which an earlier version may have brought there.
-    let earlier = service
-        .history
-        .iter()
-        .filter_map(|revision| revision.spec.as_ref())
-        .filter(|_| process.workload.volume.is_some());
-    let mut specs = earlier.map(|spec| spec.task()).chain([service.spec().task(), &process.workload.spec]);
-    let is_allowed = specs.any(|spec| view.allows(spec, node));
     // A service that asks for start-first keeps its task until another node has room.
     let starts_first = service.spec().update.is_some_and(|config| config.order() == UpdateOrder::StartFirst);
     let mut slot = view.state.tasks_of_slot(service.id(), process.task().slot);
     let awaits_room = starts_first && slot.any(|task| task.observed() <= TaskState::Pending);
-    (view.is_drained(node) || !is_allowed) && !service.is_job() && !awaits_room
+    !view.allows_process(process, service) && !service.is_job() && !awaits_room
 }
 
 /// Whether another task fits beside those that the node has got, and beside all that wait for their restart.

@@ -8,9 +8,9 @@ use strum::VariantArray as _;
 
 use super::{Mark, Violation};
 
-/// So many seeds evaluate each check, and reach each mark that is not rare.
+/// So many seeds evaluate each check and reach each mark, except for the rare ones.
 const SEEDS_FOR_COMMON: u64 = 300;
-/// So many seeds reach each mark.
+/// So many seeds leave out nothing.
 const SEEDS_FOR_RARE: u64 = 20_000;
 /// A check that is exempted more often is as good as switched off.
 const MAX_EXEMPTED_PERCENT: u64 = 75;
@@ -27,6 +27,28 @@ pub(crate) enum Exemption {
     Outage,
     /// The disk of a machine that takes part was full.
     FullDisk,
+    /// A copy of the volume was lost or set back, or the user chose among the copies.
+    DataFault,
+    /// A process of the service was killed.
+    Kill,
+    /// The managers had a new leader.
+    Election,
+    /// The user changed or rebalanced the service at that time.
+    Request,
+    /// The availability or the labels of a node that takes part changed.
+    NodeUpdate,
+    /// A volume of the service was moving.
+    Move,
+    /// A rollout decided about the slot.
+    Rollout,
+    /// A task may have lacked a node, memory, a port or an address.
+    NoRoom,
+    /// A task failed, and the user's policy tolerates that or forbids a restart.
+    Policy,
+    /// A time was too close to a limit.
+    Borderline,
+    /// The subject has just changed, so the managers need not show that yet.
+    Recent,
 }
 
 /// The counts of one run, or of many.
@@ -79,6 +101,7 @@ impl Coverage {
         let mut gaps = Vec::new();
         for check in Violation::VARIANTS {
             match self.checks.get(check).map(Counts::exempted_percent) {
+                _ if is_rare(*check) && seeds < SEEDS_FOR_RARE => {}
                 None => gaps.push(format!("{check} was never evaluated")),
                 Some(0..=MAX_EXEMPTED_PERCENT) => {}
                 Some(percent) => gaps.push(format!("{check} was exempted in {percent} % of the cases")),
@@ -118,4 +141,15 @@ impl Counts {
     fn exempted_percent(&self) -> u64 {
         self.total_exempted() * 100 / (self.evaluated + self.total_exempted())
     }
+}
+
+/// Whether a few hundred seeds have too few occasions for a check.
+fn is_rare(check: Violation) -> bool {
+    use Violation::{
+        BrokenRestart, FalseLostWrites, ManualFailover, NeedlessFailover, NeedlessFence, NoStandbyFailover,
+        OutdatedFailover, Unfenced,
+    };
+    let needs_failover =
+        [NeedlessFailover, ManualFailover, NoStandbyFailover, OutdatedFailover, FalseLostWrites, Unfenced];
+    needs_failover.contains(&check) || [BrokenRestart, NeedlessFence].contains(&check)
 }

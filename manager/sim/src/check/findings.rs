@@ -25,7 +25,7 @@ pub(crate) struct Findings {
 }
 
 /// One evaluation of a check.
-#[must_use = "only `require` records the result"]
+#[must_use = "only `require` and `skip` record the result"]
 pub(crate) struct Evaluation<'a> {
     findings: &'a mut Findings,
     check: Violation,
@@ -48,10 +48,6 @@ impl Findings {
             self.mark(mark);
         }
     }
-
-    pub(crate) fn add(&mut self, violation: Violation, details: impl Display) {
-        self.check(violation).require(false, details);
-    }
 }
 
 impl Evaluation<'_> {
@@ -62,6 +58,11 @@ impl Evaluation<'_> {
 
     pub(crate) fn exempt_for(self, reason: Option<Exemption>) -> Self {
         Self { exemption: self.exemption.or(reason), ..self }
+    }
+
+    /// Ends the evaluation as exempted.
+    pub(crate) fn skip(self, reason: Exemption) {
+        self.exempt_for(Some(reason)).require(true, "");
     }
 
     /// Ends the evaluation. `details` describe the violation.

@@ -1,13 +1,16 @@
 //! A job that has succeeded does not run again unasked. A success counts once the managers have stored it: until
-//! then, they can't tell it from a lost task.
+//! then, they can't tell it from a lost task. No more of its tasks run at a time than the user allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use itertools::Itertools as _;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::TaskState;
+use skep_proto::v1::service_spec::Mode;
 
+use super::history::{History, REACTION_TIME, machine_fault};
 use super::view::is_withdrawn;
-use super::{ClusterView, Findings, Violation};
+use super::{ClusterView, Exemption, Findings, Violation};
 use crate::script::{ScriptStep, UserRequest};
 use crate::world::{End, TaskProcess};
 
@@ -39,17 +42,30 @@ impl Jobs {
     }
 
     pub(super) fn check_start(&self, new: &TaskProcess, earlier: &[TaskProcess], findings: &mut Findings) {
+        if !new.task().job {
+            return;
+        }
         let requested = self.requests.get(&new.workload.service).copied().unwrap_or_default();
         let is_repeated = |old: &TaskProcess| {
             let is_known = self.successes.contains(&old.task().id) || old.task().id == new.task().id;
             is_known && old.workload.spec == new.workload.spec && old.task().meta().created_at() >= requested
         };
-        if earlier
-            .iter()
-            .filter(|process| process.has_ended_as(End::Succeeded) && process.slot() == new.slot())
-            .any(is_repeated)
-        {
-            findings.add(Violation::RepeatedJob, new);
-        }
+        let mut successes = earlier.iter().filter(|old| old.has_ended_as(End::Succeeded) && old.slot() == new.slot());
+        findings.check(Violation::RepeatedJob).require(!successes.any(is_repeated), new);
     }
+}
+
+/// Tasks of an earlier run count, too: two versions of a migration must not work at the same time.
+pub(super) fn check_concurrency(new: &TaskProcess, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    let Some(service) = view.service_of(new) else { return };
+    let Some(Mode::ReplicatedJob(job)) = service.spec().mode else { return };
+    let running = view.world.processes_of(service).filter(|process| process.runs()).collect_vec();
+    let since = running.iter().map(|process| process.started).fold(view.now, Ord::min) - REACTION_TIME;
+    let is_unreachable = |process: &&TaskProcess| !view.world.machines[process.node()].is_connected();
+    findings
+        .check(Violation::ConcurrentJobs)
+        .exempt_if(running.iter().any(is_unreachable), Exemption::MachineFault)
+        .exempt_for(machine_fault(service, since, view))
+        .exempt_for(history.restore(since))
+        .require(running.len() as u64 <= job.max_concurrent, running.iter().format(", "));
 }

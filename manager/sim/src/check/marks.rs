@@ -1,9 +1,10 @@
 //! Marks: the rare situations that the seeds have to reach. They are read from the state and the world, so the product
 //! has no hooks for them. A checker that sees such a situation anyway sets its mark with [`Findings::mark`].
 
-use skep_proto::v1::{DeploymentResult, MovePhase, ReplacementCause, ReplacementOrder, Task, UpdateState, VolumeMove};
+use skep_proto::v1::{DeploymentResult, MovePhase, ReplacementCause, ReplacementOrder, UpdateState, VolumeMove};
 
 use super::{ClusterView, Findings};
+use crate::world::TaskProcess;
 
 /// A situation that some seed has to reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::VariantArray)]
@@ -15,6 +16,18 @@ pub(crate) enum Mark {
     RollbackPaused,
     /// A start-first update found no room for both tasks.
     OrderEither,
+    /// Several slots of a service were stopped at a time.
+    ParallelStops,
+    /// An update completed although tasks failed, because they were few enough.
+    FailureWithinRatio,
+    ContinuedAfterFailure,
+    /// A blocked rollout found room.
+    RolloutResumed,
+    BackOff,
+    AttemptsUsedUp,
+    /// A task was restarted more often than its limit, because earlier restarts had left the window.
+    AttemptLeftWindow,
+    SuccessNotRestarted,
     Eviction,
     Rebalancing,
     Canary,
@@ -22,6 +35,8 @@ pub(crate) enum Mark {
     MoveCompleted,
     MoveFailed,
     Adoption,
+    /// The primary of a volume with a manual failover was lost for long.
+    ManualStandbyWaits,
     FailoverCompleted,
     /// The primary came back before its standby took over.
     FailoverCancelled,
@@ -35,13 +50,22 @@ pub(crate) enum Mark {
 impl Mark {
     /// Whether a few hundred seeds may miss it. That is so below about one seed in thirty.
     pub(super) fn is_rare(self) -> bool {
-        !matches!(
+        matches!(
             self,
-            Self::UpdateCompleted
-                | Self::RollbackCompleted
-                | Self::Eviction
-                | Self::DeploymentFailed
-                | Self::MoveCompleted
+            Self::FailureWithinRatio
+                | Self::OrderEither
+                | Self::ContinuedAfterFailure
+                | Self::AttemptLeftWindow
+                | Self::SuccessNotRestarted
+                | Self::Rebalancing
+                | Self::MoveFailed
+                | Self::Adoption
+                | Self::ManualStandbyWaits
+                | Self::FailoverCompleted
+                | Self::FailoverCancelled
+                | Self::FailoverWithWrongClock
+                | Self::BalancerTimeout
+                | Self::DrainTimeout
         )
     }
 }
@@ -66,11 +90,12 @@ pub(super) fn observe(view: ClusterView<'_>, findings: &mut Findings) {
 }
 
 /// Sets the marks of a task whose process has just started.
-pub(super) fn observe_start(task: &Task, findings: &mut Findings) {
+pub(super) fn observe_start(process: &TaskProcess, view: ClusterView<'_>, findings: &mut Findings) {
+    let Some(task) = view.state.task(process.task().id()) else { return };
     findings.mark_if(task.replaces().order() == ReplacementOrder::Either, Mark::OrderEither);
     findings.mark_if(task.replaces().cause() == ReplacementCause::Eviction, Mark::Eviction);
     findings.mark_if(task.replaces().cause() == ReplacementCause::Rebalance, Mark::Rebalancing);
-    findings.mark_if(task.is_canary, Mark::Canary);
+    findings.mark_if(task.is_canary && process.workload.is_routed(), Mark::Canary);
 }
 
 fn of_ended_move(record: &VolumeMove) -> Mark {

@@ -1,27 +1,32 @@
-//! Seven checkers, each for one promise. They read the state only for what users have asked and what managers claim or
+//! The checkers, each for one promise. They read the state only for what users have asked and what managers claim or
 //! order. Whether that is true or harmful, they decide from the world, and with no predicate of the planner.
 //!
-//! A checker must have no false alarms: it is silent where a fault or a request can explain what it sees.
+//! A checker must have no false alarms: it is exempted where a fault or a request can explain what it sees. `history`
+//! keeps exemptions narrow, `findings` counts them, and `coverage` fails if a check no longer takes place.
 
 mod availability;
 mod conditions;
 mod convergence;
 mod coverage;
+mod failover;
 mod findings;
+mod history;
 mod jobs;
 mod marks;
+mod placement;
 mod requests;
+mod restarts;
+mod rollouts;
 mod safety;
 mod standby;
 mod stops;
 mod success;
 mod view;
 
-use skep_proto::time::UnixTime;
-
 pub use coverage::Coverage;
 use coverage::Exemption;
 use findings::Findings;
+use history::History;
 use marks::Mark;
 pub(crate) use view::ClusterView;
 
@@ -79,10 +84,10 @@ pub enum Violation {
     /// A working task was stopped while the image of its successor was still on its way.
     #[strum(to_string = "availability/stopped-before-image")]
     StoppedBeforeImage,
-    /// A replica without data is not replaced while its machine is gone, or a standby does not take over.
+    /// A replica without data is not replaced while its machine is gone.
     #[strum(to_string = "availability/no-failover")]
     NoFailover,
-    /// The only task of a start-first service was stopped before another one worked.
+    /// A task of a start-first service was stopped before its successor worked.
     #[strum(to_string = "availability/stopped-first")]
     StoppedFirst,
     /// A version that never works has replaced more working tasks than the parallelism.
@@ -91,6 +96,57 @@ pub enum Violation {
     /// The same, through the restart of a slot that the update had not reached.
     #[strum(to_string = "availability/broken-restart")]
     BrokenRestart,
+    /// A slot is updated while as many others as the parallelism allows do not serve yet.
+    #[strum(to_string = "rollouts/parallelism")]
+    Parallelism,
+    /// A further slot is updated before a new process has served for the monitor time.
+    #[strum(to_string = "rollouts/monitor")]
+    Monitor,
+    /// A further slot is updated before the update delay has passed.
+    #[strum(to_string = "rollouts/delay")]
+    UpdateDelay,
+    /// A new process starts beside the old one, although the order is stop-first.
+    #[strum(to_string = "rollouts/order")]
+    Order,
+    /// A rollout goes on after too many failures, or ends after too few.
+    #[strum(to_string = "rollouts/failure-ratio")]
+    FailureRatio,
+    /// A rollout that has failed does something else than its failure action says.
+    #[strum(to_string = "rollouts/failure-action")]
+    FailureAction,
+    /// A rollout completes before each slot has a new process that has served for the monitor time.
+    #[strum(to_string = "rollouts/early-completion")]
+    EarlyCompletion,
+    /// A rollout waits, although nothing in its configuration or in the world makes it.
+    #[strum(to_string = "rollouts/slow")]
+    SlowRollout,
+    /// A process is restarted against its restart condition.
+    #[strum(to_string = "restarts/condition")]
+    RestartCondition,
+    /// A process is restarted more often than its policy allows within the window.
+    #[strum(to_string = "restarts/attempts")]
+    RestartAttempts,
+    /// A process is restarted before its delay or its back-off has passed.
+    #[strum(to_string = "restarts/delay")]
+    RestartDelay,
+    /// A process is not restarted when that is due.
+    #[strum(to_string = "restarts/missing")]
+    NoRestart,
+    /// A process starts on a node that is drained, or that does not satisfy its constraints.
+    #[strum(to_string = "placement/constraints")]
+    Constraints,
+    /// A node has more replicas of a service than the user allows.
+    #[strum(to_string = "placement/max-replicas")]
+    MaxReplicas,
+    /// A standby takes over by itself, although the user has not asked for that.
+    #[strum(to_string = "failover/unasked")]
+    ManualFailover,
+    /// A standby that could take over from a lost primary does not.
+    #[strum(to_string = "failover/missing")]
+    NoStandbyFailover,
+    /// A volume never gets the standby or the fence that its services ask for, or keeps one that they do not.
+    #[strum(to_string = "failover/unprotected")]
+    Unprotected,
     /// A service counts as converged, but its tasks have not worked.
     #[strum(to_string = "success/service")]
     FalseConvergence,
@@ -133,6 +189,9 @@ pub enum Violation {
     /// A job that has succeeded runs again.
     #[strum(to_string = "jobs/repeated")]
     RepeatedJob,
+    /// More tasks of a job run at a time than the user allows.
+    #[strum(to_string = "jobs/concurrent")]
+    ConcurrentJobs,
     /// A bad release gets requests that nothing repeats, although a version that works runs beside it.
     #[strum(to_string = "requests/bad-release")]
     BadRelease,
@@ -150,8 +209,12 @@ pub enum Violation {
 #[derive(Default)]
 pub(crate) struct Checkers {
     pub(crate) findings: Findings,
+    history: History,
     safety: safety::Safety,
     availability: availability::Availability,
+    rollouts: rollouts::Rollouts,
+    restarts: restarts::Restarts,
+    failovers: failover::Failovers,
     success: success::Success,
     convergence: convergence::Convergence,
     jobs: jobs::Jobs,
@@ -160,58 +223,69 @@ pub(crate) struct Checkers {
     standbys: standby::Standbys,
     /// The number of processes whose start was checked.
     checked_starts: usize,
-    /// The time of the last request or fault.
-    last_intervention: UnixTime,
 }
 
 impl Checkers {
+    pub(crate) fn before_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
+        self.history.note_step(step, view);
+    }
+
     pub(crate) fn after_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
+        self.history.observe(view);
+        let (history, findings) = (&self.history, &mut self.findings);
         self.safety.note_step(step, view);
         self.availability.note_step(step, view);
-        self.convergence.note_step(step);
         self.jobs.note_step(step, view);
         self.stops.note_step(step, view.now);
         self.standbys.note_step(step, view);
+        self.rollouts.observe(history, view, findings);
         if matches!(step, ScriptStep::Settle) {
-            self.convergence.check(view, &mut self.findings);
+            convergence::check(history, view, findings);
+            failover::check_protection(history, view, findings);
+            self.rollouts.check_unfinished(history, view, findings);
         }
-        match step {
-            ScriptStep::Run(_) | ScriptStep::Settle => {
-                availability::check_failover(view, self.last_intervention, &mut self.findings);
-                self.standbys.check_claims(self.last_intervention, view, &mut self.findings);
-                conditions::check(view, self.last_intervention, &mut self.findings);
-            }
-            ScriptStep::Show(_) => {}
-            _ => self.last_intervention = view.now,
+        if matches!(step, ScriptStep::Run(_) | ScriptStep::Settle) {
+            availability::check_failover(history, view, findings);
+            self.standbys.check_claims(history, view, findings);
+            conditions::check(history, view, findings);
         }
     }
 
     pub(crate) fn after_commit(&mut self, commit: &Commit, view: ClusterView<'_>) {
-        self.safety.note_adoptions(view, &mut self.findings);
+        self.history.observe(view);
+        let (history, findings) = (&self.history, &mut self.findings);
+        self.safety.note_adoptions(view, findings);
         self.jobs.note_successes(view);
         self.stops.note_withdrawals(commit, view);
-        self.standbys.check_promotions(view, &mut self.findings);
-        self.availability.check_stops(commit, view, &mut self.findings);
-        self.success.check(view, &mut self.findings);
-        self.convergence.check_failures(self.last_intervention, view, &mut self.findings);
-        convergence::check_plan(commit, &mut self.findings);
-        marks::observe(view, &mut self.findings);
+        self.standbys.check_promotions(view, findings);
+        self.availability.check_stops(commit, history, view, findings);
+        self.rollouts.observe(history, view, findings);
+        self.success.check(history, view, findings);
+        self.convergence.check_failures(history, view, findings);
+        convergence::check_plan(commit, findings);
+        marks::observe(view, findings);
     }
 
     pub(crate) fn after_event(&mut self, view: ClusterView<'_>) {
+        let (history, findings) = (&self.history, &mut self.findings);
         let processes = &view.world.processes;
         for (pid, process) in processes.iter().enumerate().skip(self.checked_starts) {
             let earlier = &processes[..pid];
-            self.safety.check_start(process, earlier, view, &mut self.findings);
-            self.availability.check_start(process, earlier, view, &mut self.findings);
-            self.jobs.check_start(process, earlier, &mut self.findings);
-            marks::observe_start(process.task(), &mut self.findings);
+            self.safety.check_start(process, earlier, history, view, findings);
+            self.availability.check_start(process, earlier, history, view, findings);
+            self.rollouts.check_start(process, history, view, findings);
+            placement::check_start(process, history, view, findings);
+            self.jobs.check_start(process, earlier, findings);
+            jobs::check_concurrency(process, history, view, findings);
+            marks::observe_start(process, view, findings);
         }
         self.checked_starts = processes.len();
-        self.availability.check_gaps(view, &mut self.findings);
-        self.requests.check(view, &mut self.findings);
-        self.stops.check(view, &mut self.findings);
-        self.standbys.check_fences(view, &mut self.findings);
+        self.availability.check_gaps(history, view, findings);
+        self.restarts.check(history, view, findings);
+        self.failovers.check(history, view, findings);
+        self.requests.check(history, view, findings);
+        self.stops.check(view, findings);
+        self.standbys.check_fences(view, findings);
     }
 
     /// Checks the starts without a script. All services that exist together may share volumes.
@@ -221,13 +295,14 @@ impl Checkers {
             self.safety.note_specs(view.state.services().map(|service| service.spec().clone()));
         }
         for pid in std::mem::replace(&mut self.checked_starts, processes.len())..processes.len() {
-            self.safety.check_start(&processes[pid], &processes[..pid], view, &mut self.findings);
+            self.safety.check_start(&processes[pid], &processes[..pid], &self.history, view, &mut self.findings);
         }
     }
 
     pub(crate) fn has_converged(&self, view: ClusterView<'_>) -> bool {
         let mut findings = Findings::default();
-        self.convergence.check(view, &mut findings);
+        convergence::check(&self.history, view, &mut findings);
+        failover::check_protection(&self.history, view, &mut findings);
         findings.violations.is_empty()
     }
 }

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_proto::v1::{FailureAction, TrafficState};
+use skep_proto::v1::{Service, TrafficState};
 
-use super::view::update_configs;
-use super::{ClusterView, Findings, Violation};
+use super::history::{History, machine_fault};
+use super::view::tolerates_failures;
+use super::{ClusterView, Exemption, Findings, Violation};
 use crate::script::Behaviour;
 use crate::world::TaskProcess;
 
@@ -20,21 +21,32 @@ pub(super) struct RequestCheck {
 }
 
 impl RequestCheck {
-    pub(super) fn check(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
         let routers = &view.world.routers;
         for (pid, _) in routers.targets.iter().filter(|(_, traffic_state)| *traffic_state == TrafficState::Regular) {
             let process = &view.world.processes[*pid];
-            let is_seen = process.workload.program == Behaviour::BrokenPage && routers.entry.is_none();
-            let is_bad = is_seen || process.workload.is_broken() || process.workload.program == Behaviour::Leaks;
-            if self.admitted.insert(process.workload.image().to_owned()) && is_bad && could_be_compared(process, view) {
-                findings.add(Violation::BadRelease, process);
+            if !self.admitted.contains(process.workload.image()) {
+                self.admitted.insert(process.workload.image().to_owned());
+                check_admission(process, history, view, findings);
             }
         }
     }
 }
 
-fn could_be_compared(new: &TaskProcess, view: ClusterView<'_>) -> bool {
-    let Some(service) = view.service_of(new) else { return false };
+fn check_admission(new: &TaskProcess, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    let Some(service) = view.service_of(new).filter(|service| could_be_compared(new, service, view)) else { return };
+    let is_seen = new.workload.program == Behaviour::BrokenPage && view.world.routers.entry.is_none();
+    let is_bad = is_seen || new.workload.is_broken() || new.workload.program == Behaviour::Leaks;
+    let since = new.task().meta().created_at() - OVERLAP;
+    findings
+        .check(Violation::BadRelease)
+        .exempt_if(tolerates_failures(service), Exemption::Policy)
+        .exempt_for(history.outage(new, since))
+        .exempt_for(machine_fault(service, since, view))
+        .require(!is_bad, new);
+}
+
+fn could_be_compared(new: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
     let created = new.task().meta().created_at();
     let works = |(old, traffic_state): (&TaskProcess, TrafficState)| {
         traffic_state == TrafficState::Regular
@@ -47,7 +59,4 @@ fn could_be_compared(new: &TaskProcess, view: ClusterView<'_>) -> bool {
     (view.world.routers.targets_of(&service.id, &view.world.processes).any(works)
         || view.world.processes_of(service).any(has_stayed))
         && new.task().spec_version == service.spec_version
-        && !view.world.routers.had_outage
-        && view.world.is_fault_free_since(created - OVERLAP)
-        && update_configs(service).all(|config| config.failure_action() != FailureAction::Continue)
 }

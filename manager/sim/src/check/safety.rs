@@ -2,16 +2,16 @@
 //! overbooked.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use itertools::Itertools as _;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{MovePhase, ServiceSpec, VolumeMove};
 
+use super::history::{History, REACTION_TIME};
 use super::view::volume_of;
-use super::{ClusterView, Findings, Violation};
+use super::{ClusterView, Exemption, Findings, Violation};
 use crate::script::MEMORY_BYTES;
-use crate::script::{Definition, MachineEvent, ScriptStep, UserRequest};
+use crate::script::{Definition, ScriptStep, UserRequest};
 use crate::world::{End, TaskProcess, reserved_memory};
 
 #[derive(Default)]
@@ -26,7 +26,6 @@ pub(super) struct Safety {
     adoptions: BTreeMap<String, usize>,
     /// By id: the moves in which the managers have given up the writes that they have named.
     failovers: BTreeMap<String, VolumeMove>,
-    was_disk_reset: bool,
     /// The processes whose addresses and reservations the managers have lost in a restore.
     forgotten: BTreeSet<usize>,
     first_after_restore: usize,
@@ -42,7 +41,6 @@ impl Safety {
                 let specs = view.state.services().map(|service| service.spec());
                 self.note_specs(specs.filter(|spec| spec.annotations().stack().is_none()).cloned());
             }
-            ScriptStep::Machine(MachineEvent::Reset, _) => self.was_disk_reset = true,
             ScriptStep::Restore => {
                 let is_known = |process: &TaskProcess| {
                     view.state.task(process.task().id()).is_some_and(|task| task.occupies_node() && !task.is_prepared())
@@ -73,9 +71,8 @@ impl Safety {
                 self.adoptions.insert(volume.name().into(), view.world.processes.len());
             } else if self.failovers.insert(record.id.clone(), record.clone()).is_none() {
                 let former = &view.world.machines[&record.source_node_id];
-                if former.is_connected() && view.now.since(former.last_event) > Duration::from_secs(5) {
-                    findings.add(Violation::NeedlessFailover, &volume.id);
-                }
+                let has_worked = former.is_connected() && view.now.since(former.last_event) > REACTION_TIME;
+                findings.check(Violation::NeedlessFailover).require(!has_worked, &volume.id);
             }
         }
     }
@@ -107,35 +104,55 @@ impl Safety {
         &mut self,
         new: &TaskProcess,
         earlier: &[TaskProcess],
+        history: &History,
         view: ClusterView<'_>,
         findings: &mut Findings,
     ) {
         let service = view.service_of(new).filter(|service| service.spec().replicas() == Some(1));
         let is_single = service.is_some_and(|service| new.task().meta().created_ns > service.revision_ns);
         self.single.extend(is_single.then_some(earlier.len()));
-        let mut memory = reserved_memory(&new.workload.spec);
-        for (_, other) in
-            earlier.iter().enumerate().filter(|(pid, other)| other.runs() && !self.forgotten.contains(pid))
-        {
-            if have_same_address(new, other) {
-                findings.add(Violation::SameAddress, format_args!("{new} and {other}"));
-            }
-            if self.are_rival_owners(new, other) {
-                findings.add(Violation::TwoOwners, format_args!("{new} and {other}"));
-            }
-            if other.node() == new.node() {
-                memory += reserved_memory(&other.workload.spec);
-                if self.are_rival_writers(new, other, is_single) {
-                    findings.add(Violation::TwoWriters, format_args!("{new} and {other}"));
-                }
-            }
+        if !new.task().networks.is_empty() || !new.task().host_ports.is_empty() {
+            self.check_rivals(Violation::SameAddress, new, earlier, findings, |other| have_same_address(new, other));
         }
+        if new.workload.volume.is_some() {
+            self.check_rivals(Violation::TwoOwners, new, earlier, findings, |other| self.are_rival_owners(new, other));
+            self.check_rivals(Violation::TwoWriters, new, earlier, findings, |other| {
+                other.node() == new.node() && self.are_rival_writers(new, other, is_single)
+            });
+        }
+        self.check_memory(new, earlier, view, findings);
+        self.check_data(new, earlier, history, view, findings);
+    }
+
+    /// Checks that no running process is a rival of the new one.
+    fn check_rivals(
+        &self,
+        check: Violation,
+        new: &TaskProcess,
+        earlier: &[TaskProcess],
+        findings: &mut Findings,
+        is_rival: impl Fn(&TaskProcess) -> bool,
+    ) {
+        let rivals = earlier.iter().positions(|other| other.runs() && is_rival(other)).collect_vec();
+        let are_forgotten = !rivals.is_empty() && rivals.iter().all(|pid| self.forgotten.contains(pid));
+        let names = rivals.iter().map(|pid| &earlier[*pid]).format(", ");
+        findings
+            .check(check)
+            .exempt_if(are_forgotten, Exemption::Restore)
+            .require(rivals.is_empty(), format_args!("{new} and {names}"));
+    }
+
+    fn check_memory(&self, new: &TaskProcess, earlier: &[TaskProcess], view: ClusterView<'_>, findings: &mut Findings) {
+        let known = earlier.iter().enumerate().filter(|(pid, _)| !self.forgotten.contains(pid)).map(|(_, other)| other);
+        let on_node = known.filter(|other| other.runs() && other.node() == new.node()).chain([new]);
+        let memory: i64 = on_node.map(|process| reserved_memory(&process.workload.spec)).sum();
         let node = view.state.node_of(new.task());
         let capacity = node.map_or(MEMORY_BYTES, |node| node.description().resources().memory_bytes);
-        if memory > capacity {
-            findings.add(Violation::Overbooked, format_args!("{new} makes it {} %", memory * 100 / capacity));
+        if memory > 0 {
+            findings
+                .check(Violation::Overbooked)
+                .require(memory <= capacity, format_args!("{new} makes it {} %", memory * 100 / capacity.max(1)));
         }
-        self.check_data(new, earlier, view, findings);
     }
 
     fn are_rival_writers(&self, a: &TaskProcess, b: &TaskProcess, is_single: bool) -> bool {
@@ -146,10 +163,18 @@ impl Safety {
     }
 
     /// A process has to find the writes of the last one that had its data, if the managers know of that one.
-    fn check_data(&self, new: &TaskProcess, earlier: &[TaskProcess], view: ClusterView<'_>, findings: &mut Findings) {
+    fn check_data(
+        &self,
+        new: &TaskProcess,
+        earlier: &[TaskProcess],
+        history: &History,
+        view: ClusterView<'_>,
+        findings: &mut Findings,
+    ) {
         let Some(volume) = &new.workload.volume else { return };
         // One replica gets the data that one replica has had before, whatever its slot has used in between.
-        let is_single = view.service_of(new).is_some_and(|service| service.spec().replicas() == Some(1));
+        let service = view.service_of(new);
+        let is_single = service.is_some_and(|service| service.spec().replicas() == Some(1));
         let had_same_data = |pid: &usize, other: &TaskProcess| {
             let is_own = if is_single { self.single.contains(pid) } else { other.slot() == new.slot() };
             other.workload.volume == new.workload.volume && (is_own || !self.per_node.contains(volume))
@@ -169,10 +194,21 @@ impl Safety {
             .end
             .is_some_and(|(at, end)| end == End::Stopped && at < new.started && !self.is_reported_lost(last, at, view));
         // Managers learn of starts, and not of each write. So they can't notice a reset to a moment of the last run.
-        let writes = if was_stopped && !self.was_disk_reset { 2 } else { 1 };
-        if new.initial_content.get(&pid).is_none_or(|found| *found < writes) {
-            let violation = if new.initial_content.is_empty() { Violation::EmptyData } else { Violation::OlderData };
-            findings.add(violation, format_args!("{new} lacks what {last} wrote to {volume}"));
+        let writes = if was_stopped && !history.was_reset(volume, last.started) { 2 } else { 1 };
+        // The managers have placed it as one of several replicas, and have yet to stop it.
+        let is_overtaken = is_single
+            && new.slot() != last.slot()
+            && service.is_some_and(|service| {
+                let changed = UnixTime::from_ns(service.revision_ns);
+                new.task().meta().created_at() < changed && view.now < changed + history.slack()
+            });
+        let has_writes = new.initial_content.get(&pid).is_some_and(|found| *found >= writes);
+        let is_empty = new.initial_content.is_empty();
+        for (check, holds) in [(Violation::EmptyData, !is_empty), (Violation::OlderData, is_empty || has_writes)] {
+            findings
+                .check(check)
+                .exempt_if(is_overtaken, Exemption::Request)
+                .require(holds, format_args!("{new} lacks what {last} wrote to {volume}"));
         }
     }
 }

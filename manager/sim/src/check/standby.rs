@@ -9,6 +9,7 @@ use skep_proto::id::VolumeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{LostWrites, MovePhase, Standby, StandbyView, Volume, VolumeMove};
 
+use super::history::History;
 use super::{ClusterView, Exemption, Findings, Mark, Violation};
 use crate::managers;
 use crate::script::{MachineEvent, ScriptStep};
@@ -130,19 +131,18 @@ impl Standbys {
     }
 
     /// Checks what has not changed for the time of a lease.
-    pub(super) fn check_claims(&self, last_intervention: UnixTime, view: ClusterView<'_>, findings: &mut Findings) {
-        if view.now.since(last_intervention) < LEASE_TIME {
-            return;
-        }
+    pub(super) fn check_claims(&self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+        let since = view.now - LEASE_TIME;
         for volume in view.state.volumes_with_standby().filter(|volume| volume.moving.is_none()) {
             let (Some(record), Some(claim)) = (&volume.standby, pair::view(view.state, volume)) else { continue };
             let machines = &view.world.machines;
             if let Some((primary, standby)) = machines.get(&volume.node_id).zip(machines.get(&record.node_id)) {
                 let pair = RealPair { volume, record, primary, standby, now: view.now };
                 let was_reset = self.was_reset(primary, view.now) || self.was_reset(standby, view.now);
-                let has_fault = was_reset || primary.last_slow.max(standby.last_slow) > view.now - LEASE_TIME;
-                pair.check_claim(&claim, has_fault, findings);
-                pair.check_protection(has_fault, view, findings);
+                let has_fault = was_reset || primary.last_event.max(standby.last_event) >= since;
+                let exemption = has_fault.then_some(Exemption::MachineFault).or(history.election(since));
+                pair.check_claim(&claim, exemption, findings);
+                pair.check_protection(exemption, view, findings);
             }
         }
     }
@@ -182,10 +182,10 @@ impl RealPair<'_> {
         self.age().is_some_and(|age| age <= MAX_CURRENT_AGE)
     }
 
-    fn check_claim(&self, claim: &StandbyView, has_fault: bool, findings: &mut Findings) {
+    fn check_claim(&self, claim: &StandbyView, exemption: Option<Exemption>, findings: &mut Findings) {
         let name = &self.volume.id;
         let mut require = |holds: bool, claim: &str| {
-            let check = findings.check(Violation::FalseProtection).exempt_if(has_fault, Exemption::MachineFault);
+            let check = findings.check(Violation::FalseProtection).exempt_for(exemption);
             check.require(holds, format_args!("{name} is said to {claim}, and its copy has the age {:?}", self.age()));
         };
         if claim.is_current {
@@ -202,7 +202,7 @@ impl RealPair<'_> {
     }
 
     /// Either the copy follows its primary, or a condition says that it does not.
-    fn check_protection(&self, has_fault: bool, view: ClusterView<'_>, findings: &mut Findings) {
+    fn check_protection(&self, exemption: Option<Exemption>, view: ClusterView<'_>, findings: &mut Findings) {
         let is_used = view.world.running().any(|process| is_writer(process, self.primary, self.volume));
         if !is_used || self.volume.wanted_failover().is_none() {
             return;
@@ -213,7 +213,7 @@ impl RealPair<'_> {
             let is_about_it = |name: &String| *name == self.volume.id || *name == self.primary.name;
             conditions.iter().any(|condition| is_about_it(&condition.subject().name))
         };
-        findings.check(Violation::SilentlyUnprotected).exempt_if(has_fault, Exemption::MachineFault).require(
+        findings.check(Violation::SilentlyUnprotected).exempt_for(exemption).require(
             is_recent || is_shown(),
             format_args!("the copy of {} has the age {:?}", self.volume.id, self.age()),
         );

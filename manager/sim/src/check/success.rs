@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{DeploymentResult, FailureAction, Service, StackAction, StackDeployment, Task, UpdateState};
+use skep_proto::v1::{DeploymentResult, Service, StackAction, StackDeployment, Task, UpdateState};
 
-use super::view::update_configs;
-use super::{ClusterView, Findings, Violation};
+use super::history::History;
+use super::view::tolerates_failures;
+use super::{ClusterView, Exemption, Findings, Violation};
 use crate::world::{End, TaskProcess};
 
 /// The monitor time of 5 s, less the time by which a heartbeat can overtake the report of an end.
@@ -19,33 +20,57 @@ const MIN_SERVICE: Duration = Duration::from_secs(3);
 pub(super) struct Success {
     /// By the id and revision of the service.
     services: BTreeSet<(String, u64)>,
+    /// By the id of the service, and the time of the completion.
+    updates: BTreeSet<(String, i64)>,
     /// By the time of the start.
     deployments: BTreeSet<i64>,
 }
 
 impl Success {
-    pub(super) fn check(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
-        // During an outage, a version that answers with errors can't be told from one that works.
-        if view.world.routers.had_outage {
-            return;
-        }
-        for service in view.services().filter(|service| !ignores_failures(service)) {
+    pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+        for service in view.services() {
             let key = (service.id.clone(), service.revision);
             if !self.services.contains(&key) && is_reported_as_converged(service, view) {
                 self.services.insert(key);
-                if !has_worked(service, view) {
-                    findings.add(Violation::FalseConvergence, service.name());
-                }
+                findings
+                    .check(Violation::FalseConvergence)
+                    .exempt_for(exemption(service, history, view))
+                    .require(has_worked(service, view), service.name());
             }
-            check_update(service, view, findings);
+            let update = service.update_status();
+            if update.state() == UpdateState::Completed
+                && self.updates.insert((service.id.clone(), update.completed_ns))
+            {
+                let broken = broken_process_of_update(service, view);
+                findings
+                    .check(Violation::FalseCompletion)
+                    .exempt_for(exemption(service, history, view))
+                    .require(broken.is_none(), format_args!("{} can't work", broken.iter().format("")));
+            }
         }
         for deployment in view.state.stacks().filter_map(|stack| stack.deployments.first()) {
             let is_success = deployment.result() == DeploymentResult::Deployed && deployment.problems.is_empty();
             if is_success && self.deployments.insert(deployment.started_ns) {
-                check_deployment(deployment, view, findings);
+                check_deployment(deployment, history, view, findings);
             }
         }
     }
+}
+
+/// Why a version that does not work may count as a success.
+fn exemption(service: &Service, history: &History, view: ClusterView<'_>) -> Option<Exemption> {
+    let is_faulty = |process: &TaskProcess| {
+        process.workload.is_broken()
+            || process.end.is_some_and(|(_, end)| end != End::Stopped)
+            || (process.runs() && !process.serves(view.now))
+    };
+    let is_tolerated = tolerates_failures(service) && view.current_processes(service).any(is_faulty);
+    let is_unverifiable = |process: &TaskProcess| history.outage(process, process.task().meta().created_at());
+    let mut silent = view.current_processes(service).filter(|process| process.runs() && !process.serves(view.now));
+    is_tolerated
+        .then_some(Exemption::Policy)
+        .or_else(|| history.masked_errors(service, view))
+        .or_else(|| silent.find_map(is_unverifiable))
 }
 
 fn is_reported_as_converged(service: &Service, view: ClusterView<'_>) -> bool {
@@ -53,7 +78,8 @@ fn is_reported_as_converged(service: &Service, view: ClusterView<'_>) -> bool {
     progress.converged && progress.tasks.iter().all(|task| task.error.is_empty())
 }
 
-fn check_update(service: &Service, view: ClusterView<'_>, findings: &mut Findings) {
+/// A process of the completed update that should have made it fail.
+fn broken_process_of_update<'a>(service: &'a Service, view: ClusterView<'a>) -> Option<&'a TaskProcess> {
     let update = service.update_status();
     let is_its_task =
         |process: &&TaskProcess| (update.started_ns..update.completed_ns).contains(&process.task().meta().created_ns);
@@ -62,16 +88,10 @@ fn check_update(service: &Service, view: ClusterView<'_>, findings: &mut Finding
         let had_ended = task.observed().is_terminal() && task.meta().updated_ns < update.started_ns;
         task.meta().created_ns < update.completed_ns && task.deregistered_version == 0 && !had_ended
     };
-    if update.state() == UpdateState::Completed
-        && view.wanted(service) > 0
-        && view.state.tasks_of_service(service.id()).any(|task| had_slot(task))
-        && let Some(broken) =
-            view.current_processes(service).filter(is_its_task).find(|process| process.workload.is_broken())
-        && broken.task().spec_version == service.spec_version
-        && !is_no_worse(broken, service, view)
-    {
-        findings.add(Violation::FalseCompletion, format_args!("{broken} can't work"));
-    }
+    let has_slots = view.wanted(service) > 0 && view.state.tasks_of_service(service.id()).any(|task| had_slot(task));
+    let broken = view.current_processes(service).filter(is_its_task).find(|process| process.workload.is_broken())?;
+    let counts = has_slots && broken.task().spec_version == service.spec_version && !is_no_worse(broken, service, view);
+    counts.then_some(broken)
 }
 
 /// Whether a process runs, and has replaced one that has not served either, or none. Commands report that as a failure,
@@ -86,19 +106,26 @@ fn is_no_worse(new: &TaskProcess, service: &Service, view: ClusterView<'_>) -> b
         let was_gone = !old.has_ended_after(UnixTime::from_ns(service.update_status().started_ns));
         old.has_ended_as(End::Stopped) && (old.serves_from().is_none() || was_gone)
     };
-    new.serves_from().is_none() && old.is_some_and(had_stopped)
+    let has_worked_beside = |other: &TaskProcess| {
+        other.serves_from().is_some() && (other.runs() || other.has_ended_after(service.update_status().started_at()))
+    };
+    let had_no_rival = || !view.world.processes_of(service).any(has_worked_beside);
+    new.serves_from().is_none() && old.map_or_else(had_no_rival, had_stopped)
 }
 
 /// The outcome has to be what the plan has announced.
-fn check_deployment(deployment: &StackDeployment, view: ClusterView<'_>, findings: &mut Findings) {
+fn check_deployment(deployment: &StackDeployment, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
     for change in &deployment.changes {
-        let is_done = match (change.action(), view.services().find(|service| service.name() == change.name)) {
-            (StackAction::Remove, service) => service.is_none(),
-            (_, service) => service.is_some_and(|service| ignores_failures(service) || has_worked(service, view)),
+        let service = view.services().find(|service| service.name() == change.name);
+        let (is_done, excuse) = match (change.action(), service) {
+            (StackAction::Remove, _) => (service.is_none(), None),
+            (_, Some(service)) => (has_worked(service, view), exemption(service, history, view)),
+            (_, None) => (false, None),
         };
-        if !is_done {
-            findings.add(Violation::FalseDeployment, format_args!("{} of revision {}", change.name, deployment.number));
-        }
+        findings
+            .check(Violation::FalseDeployment)
+            .exempt_for(excuse)
+            .require(is_done, format_args!("{} of revision {}", change.name, deployment.number));
     }
 }
 
@@ -113,8 +140,4 @@ fn has_worked(service: &Service, view: ClusterView<'_>) -> bool {
     let needed = if service.is_global() { view.current_processes(service).take(1).count() } else { usize::MAX };
     let verified = view.current_processes(service).filter(verifies_spec).unique_by(|process| process.slot()).count();
     service.has_run || verified >= needed.min(view.wanted(service))
-}
-
-fn ignores_failures(service: &Service) -> bool {
-    update_configs(service).any(|config| config.failure_action() == FailureAction::Continue)
 }

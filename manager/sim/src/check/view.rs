@@ -1,17 +1,22 @@
 //! What checkers see, and their own reading of what the user has asked for.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_proto::id::NodeId;
-use skep_proto::time::UnixTime;
+use skep_proto::time::{UnixTime, duration_ns};
 use skep_proto::v1::service_spec::Mode;
-use skep_proto::v1::{Availability, MountType, PublishMode, Service, Task, TaskSpec, TaskState, UpdateConfig};
+use skep_proto::v1::{
+    Availability, FailureAction, MountType, PublishMode, Service, Task, TaskSpec, TaskState, UpdateConfig, UpdateState,
+};
 use skep_state::State;
 
 use crate::managers::Managers;
 use crate::script::Behaviour;
 use crate::script::NODE_LABEL;
 use crate::world::{TaskProcess, World};
+
+const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy)]
 pub(crate) struct ClusterView<'a> {
@@ -36,9 +41,7 @@ impl<'a> ClusterView<'a> {
 
     /// The processes that have run the present image of a service.
     pub(super) fn current_processes(self, service: &'a Service) -> impl Iterator<Item = &'a TaskProcess> {
-        self.world
-            .processes_of(service)
-            .filter(|process| process.workload.image() == service.spec().task().container().image)
+        self.world.processes_of(service).filter(|process| process.workload.image() == image_of(service))
     }
 
     /// Whether the user allows tasks with this specification on a node.
@@ -49,6 +52,30 @@ impl<'a> ClusterView<'a> {
             None => node.spec().annotations().labels.contains_key(NODE_LABEL),
         };
         node.spec().availability() == Availability::Active && spec.placement().constraints.iter().all(satisfies)
+    }
+
+    /// Whether a process runs, and the managers still count on its task.
+    pub(super) fn is_in_service(self, process: &TaskProcess) -> bool {
+        process.runs() && self.state.task(process.task().id()).is_some_and(|task| !is_withdrawn(&task))
+    }
+
+    /// Whether some version of its service allows the node of a process.
+    pub(super) fn allows_process(self, process: &TaskProcess, service: &Service) -> bool {
+        // A task stays with its volume, which an earlier version may have brought there.
+        let revisions = service.history.iter().filter(|_| process.workload.volume.is_some());
+        let earlier = revisions.filter_map(|revision| revision.spec.as_ref()).map(|spec| spec.task());
+        let mut specs = earlier.chain([service.spec().task(), &process.workload.spec]);
+        specs.any(|spec| self.allows(spec, process.node()))
+    }
+
+    /// Whether a service asks for a volume, or a process of it has had that volume.
+    pub(super) fn mounts(self, service: &Service, volume: &str) -> bool {
+        let matches = |template: &str| match template.split_once("{{") {
+            Some((prefix, _)) => volume.starts_with(prefix),
+            None => volume == template,
+        };
+        volume_of(service.spec().task()).is_some_and(matches)
+            || self.world.processes_of(service).any(|process| process.workload.volume.as_deref() == Some(volume))
     }
 
     pub(super) fn is_drained(self, node: &str) -> bool {
@@ -74,15 +101,35 @@ pub(super) fn is_withdrawn(task: &Task) -> bool {
     task.deregistered_version != 0 || task.desired_state() > TaskState::Running
 }
 
-/// The configurations that can apply to a change of a service: a rollback may use that of the version that it undoes.
-pub(super) fn update_configs(service: &Service) -> impl Iterator<Item = UpdateConfig> {
-    let undone = service.history.first().and_then(|revision| revision.spec.as_ref());
-    let specs = service.spec.iter().chain(&service.previous_spec).chain(undone);
-    specs.map(|spec| spec.update.unwrap_or(UpdateConfig { parallelism: 1, ..UpdateConfig::default() }))
+pub(super) fn is_rolling_back(service: &Service) -> bool {
+    matches!(service.update_status().state(), UpdateState::RollbackStarted | UpdateState::RollbackPaused)
+}
+
+/// The configuration with which the tasks of a service are replaced now, with Docker's defaults.
+pub(super) fn update_config(service: &Service) -> UpdateConfig {
+    let given = if is_rolling_back(service) { service.spec().rollback } else { service.spec().update };
+    let config = given.unwrap_or(UpdateConfig { parallelism: 1, ..UpdateConfig::default() });
+    let monitor_ns = if config.monitor_ns == 0 { duration_ns(DEFAULT_MONITOR) } else { config.monitor_ns };
+    UpdateConfig { monitor_ns, ..config }
+}
+
+pub(super) fn parallelism(config: &UpdateConfig) -> usize {
+    if config.parallelism == 0 { usize::MAX } else { config.parallelism as usize }
+}
+
+/// Whether the user has let the current or last rollout go on after a task has failed.
+pub(super) fn tolerates_failures(service: &Service) -> bool {
+    let has_rolled_back = service.update_status().state() == UpdateState::RollbackCompleted;
+    let mut configs = service.spec().rollback.filter(|_| has_rolled_back).into_iter().chain([update_config(service)]);
+    configs.any(|config| config.failure_action() == FailureAction::Continue || config.max_failure_ratio > 0.0)
+}
+
+pub(super) fn image_of(service: &Service) -> &str {
+    &service.spec().task().container().image
 }
 
 pub(super) fn has_healthy_program(service: &Service) -> bool {
-    Behaviour::of(&service.spec().task().container().image).is_some_and(Behaviour::is_healthy)
+    Behaviour::of(image_of(service)).is_some_and(Behaviour::is_healthy)
 }
 
 pub(super) fn has_host_port(service: &Service) -> bool {

@@ -22,6 +22,8 @@ pub(crate) enum Behaviour {
     CrashesEarly,
     /// Fails long after the monitor time.
     CrashesLate,
+    /// Exits with 0 after some work.
+    Finishes,
     /// Never opens its port.
     Closed,
     /// Behind a host name, answers each request with 500.

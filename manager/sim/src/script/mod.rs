@@ -23,8 +23,8 @@ use std::time::Duration;
 use strum::EnumString;
 
 pub(crate) use behaviour::Behaviour;
-pub use setting::{Definition, Setting};
-pub(crate) use setting::{MEMORY_BYTES, NETWORK, NODE_LABEL};
+pub use setting::{Definition, RolloutSetting, Setting};
+pub(crate) use setting::{MEMORY_BYTES, NETWORK, NODE_LABEL, STANDBY_LABEL};
 pub use world::{Timing, WorldChange};
 
 /// A part of a script that has no meaning.

@@ -17,6 +17,7 @@ pub(crate) const MEMORY_BYTES: i64 = 100 << 26;
 /// The name of a network with few addresses.
 pub(crate) const NETWORK: &str = "small";
 pub(crate) const NODE_LABEL: &str = "labelled";
+pub(crate) const STANDBY_LABEL: &str = "skep.volume.standby";
 
 /// The name of a service, and its settings. Without any, it has one replica of `good:1`.
 #[derive(Debug)]
@@ -52,20 +53,39 @@ pub enum Setting {
     SpreadByLabel,
     /// `max-replicas=1`
     MaxReplicas(u64),
-    /// `order=start-first`, `order=stop-first`
-    Order(UpdateOrder),
-    /// `parallelism=2`
-    Parallelism(u64),
-    /// `failure=rollback`, `failure=continue`, `failure=pause`
-    Failure(FailureAction),
-    /// `restart=none`
-    NoRestart,
+    /// A part of the configuration for updates, and by default for rollbacks.
+    Update(RolloutSetting),
+    /// The same with the prefix `rollback-`, such as `rollback-order=start-first`. It lasts until the next update.
+    Rollback(RolloutSetting),
+    /// `restart=none`, `restart=on-failure`, `restart=any`
+    Restart(RestartCondition),
     /// `restart-delay=10m`
     RestartDelay(Duration),
+    /// `restart-attempts=2`
+    RestartAttempts(u64),
+    /// `restart-window=30s`
+    RestartWindow(Duration),
     /// `autoscale=1..4`, with a goal of half a CPU for each task
     Autoscale(String),
     /// `after=store`: a dependency in the stack.
     After(String),
+}
+
+/// A part of the configuration for updates or rollbacks.
+#[derive(Debug, Clone, Copy)]
+pub enum RolloutSetting {
+    /// `order=start-first`, `order=stop-first`
+    Order(UpdateOrder),
+    /// `parallelism=2`
+    Parallelism(u64),
+    /// `delay=10s`
+    Delay(Duration),
+    /// `monitor=1m`
+    Monitor(Duration),
+    /// `failure=rollback`, `failure=continue`, `failure=pause`
+    Failure(FailureAction),
+    /// `failure-ratio=0.5`
+    FailureRatio(f64),
 }
 
 impl Definition {
@@ -85,11 +105,16 @@ impl Definition {
         self.applied_to(spec)
     }
 
-    /// Rollbacks get the same configuration as updates, but pause after a failure.
+    /// Rollbacks get the same configuration as updates, but pause after a failure, unless they have settings.
     pub(crate) fn applied_to(&self, mut spec: ServiceSpec) -> ServiceSpec {
         self.settings.iter().cloned().for_each(|setting| setting.apply(&mut spec));
         let mut rollback = spec.update;
         rollback.iter_mut().for_each(|config| config.set_failure_action(FailureAction::Pause));
+        for setting in &self.settings {
+            if let Setting::Rollback(setting) = setting {
+                setting.apply(&mut rollback);
+            }
+        }
         ServiceSpec { rollback, ..spec }
     }
 
@@ -99,7 +124,8 @@ impl Definition {
             Setting::After(service) => Some(StackDependency { service: service.clone(), condition }),
             _ => None,
         });
-        let has_no_update_order = !self.settings.iter().any(|setting| matches!(setting, Setting::Order(_)));
+        let is_order = |setting: &Setting| matches!(setting, Setting::Update(RolloutSetting::Order(_)));
+        let has_no_update_order = !self.settings.iter().any(is_order);
         StackService {
             spec: Some(self.spec()),
             depends_on: dependencies.collect(),
@@ -140,18 +166,52 @@ impl FromStr for Setting {
             ("on", node) => Self::Constraint(Some(format!("node.hostname=={node}"))),
             ("spread", NODE_LABEL) => Self::SpreadByLabel,
             ("max-replicas", count) => Self::MaxReplicas(parse(count)?),
-            ("order", "start-first") => Self::Order(UpdateOrder::StartFirst),
-            ("order", "stop-first") => Self::Order(UpdateOrder::StopFirst),
-            ("parallelism", count) => Self::Parallelism(parse(count)?),
-            ("failure", "rollback") => Self::Failure(FailureAction::Rollback),
-            ("failure", "continue") => Self::Failure(FailureAction::Continue),
-            ("failure", "pause") => Self::Failure(FailureAction::Pause),
-            ("restart", "none") => Self::NoRestart,
+            ("restart", "none") => Self::Restart(RestartCondition::None),
+            ("restart", "on-failure") => Self::Restart(RestartCondition::OnFailure),
+            ("restart", "any") => Self::Restart(RestartCondition::Any),
+            ("restart-attempts", count) => Self::RestartAttempts(parse(count)?),
+            ("restart-window", time) => Self::RestartWindow(duration(time)?),
             ("restart-delay", time) => Self::RestartDelay(duration(time)?),
             ("autoscale", range) => Self::Autoscale(range.into()),
             ("after", service) => Self::After(service.into()),
+            _ => match word.strip_prefix("rollback-") {
+                Some(rest) => Self::Rollback(rest.parse()?),
+                None => Self::Update(word.parse()?),
+            },
+        })
+    }
+}
+
+impl FromStr for RolloutSetting {
+    type Err = Error;
+
+    fn from_str(word: &str) -> Result<Self, Error> {
+        Ok(match word.split_once('=').unwrap_or_default() {
+            ("order", "start-first") => Self::Order(UpdateOrder::StartFirst),
+            ("order", "stop-first") => Self::Order(UpdateOrder::StopFirst),
+            ("parallelism", count) => Self::Parallelism(parse(count)?),
+            ("delay", time) => Self::Delay(duration(time)?),
+            ("monitor", time) => Self::Monitor(duration(time)?),
+            ("failure", "rollback") => Self::Failure(FailureAction::Rollback),
+            ("failure", "continue") => Self::Failure(FailureAction::Continue),
+            ("failure", "pause") => Self::Failure(FailureAction::Pause),
+            ("failure-ratio", ratio) => Self::FailureRatio(parse(ratio)?),
             _ => return Err(Error(word.into())),
         })
+    }
+}
+
+impl RolloutSetting {
+    fn apply(self, config: &mut Option<UpdateConfig>) {
+        let config = config.get_or_insert(UpdateConfig { parallelism: 1, ..UpdateConfig::default() });
+        match self {
+            Self::Order(order) => config.set_order(order),
+            Self::Parallelism(count) => config.parallelism = count,
+            Self::Delay(time) => config.delay_ns = duration_ns(time),
+            Self::Monitor(time) => config.monitor_ns = duration_ns(time),
+            Self::Failure(action) => config.set_failure_action(action),
+            Self::FailureRatio(ratio) => config.max_failure_ratio = ratio,
+        }
     }
 }
 
@@ -159,7 +219,6 @@ impl Setting {
     fn apply(self, spec: &mut ServiceSpec) {
         let task = spec.task.get_or_insert_default();
         let container = task.container.get_or_insert_default();
-        let update = UpdateConfig { parallelism: 1, ..UpdateConfig::default() };
         match self {
             Self::Image(image) => container.image = image,
             Self::Mode(mode) => spec.mode = Some(mode),
@@ -173,7 +232,7 @@ impl Setting {
             }
             Self::Standby(failover) => {
                 for mount in &mut container.mounts {
-                    let labels = failover.iter().map(|failover| ("skep.volume.standby".into(), failover.clone()));
+                    let labels = failover.iter().map(|failover| (STANDBY_LABEL.into(), failover.clone()));
                     mount.volume.get_or_insert_default().labels = labels.collect();
                 }
             }
@@ -190,10 +249,10 @@ impl Setting {
                 task.placement.get_or_insert_default().spread = vec![format!("node.labels.{NODE_LABEL}")]
             }
             Self::MaxReplicas(count) => task.placement.get_or_insert_default().max_replicas = count,
-            Self::Order(order) => spec.update.get_or_insert(update).set_order(order),
-            Self::Parallelism(count) => spec.update.get_or_insert(update).parallelism = count,
-            Self::Failure(action) => spec.update.get_or_insert(update).set_failure_action(action),
-            Self::NoRestart => task.restart.get_or_insert_default().set_condition(RestartCondition::None),
+            Self::Update(setting) => setting.apply(&mut spec.update),
+            Self::Restart(condition) => task.restart.get_or_insert_default().set_condition(condition),
+            Self::RestartAttempts(count) => task.restart.get_or_insert_default().max_attempts = count,
+            Self::RestartWindow(time) => task.restart.get_or_insert_default().window_ns = Some(duration_ns(time)),
             Self::RestartDelay(delay) => task.restart.get_or_insert_default().delay_ns = Some(duration_ns(delay)),
             Self::Autoscale(range) => {
                 let labels = [("skep.replicas".into(), range), ("skep.scale-on".into(), "cpu=50".into())];
@@ -208,7 +267,7 @@ impl Setting {
                 ];
                 annotations.labels.extend(labels.map(|(name, value)| (name.to_owned(), value.to_owned())));
             }
-            Self::After(_) | Self::LateRollback => {}
+            Self::After(_) | Self::LateRollback | Self::Rollback(_) => {}
         }
     }
 }

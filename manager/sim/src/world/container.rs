@@ -15,10 +15,10 @@ use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{ContainerStatus, RestartCondition, TaskState, TaskStatus, VolumeClaim};
 
 use super::disk::{Disk, Error};
+use super::process::READINESS_TIMEOUT;
 use super::routers::Routers;
 use super::{End, TaskProcess, Workload};
 
-const READINESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The exit code of a container that was lost with its machine.
 const LOST: i32 = 255;
 

@@ -45,7 +45,7 @@ pub(crate) struct NodeMachine {
     /// Since when the whole machine is paused. Its clocks catch up when it resumes.
     pub(super) paused_since: Option<UnixTime>,
     /// The time of a message to or from the managers.
-    pub(super) latency: Duration,
+    pub(crate) latency: Duration,
     /// What this machine adds to the time of a message to or from another one.
     pub(super) peer_latency: Duration,
     /// Whether its daemon has got assignments since it started.

@@ -109,9 +109,4 @@ impl World {
     pub(crate) fn processes_of(&self, service: &Service) -> impl Iterator<Item = &TaskProcess> {
         self.processes.iter().filter(|process| process.task().service_id == service.id)
     }
-
-    /// Whether all machines have been connected since this moment, and nothing has happened to them.
-    pub(crate) fn is_fault_free_since(&self, moment: UnixTime) -> bool {
-        self.machines.values().all(|machine| machine.is_connected() && machine.last_event < moment)
-    }
 }

@@ -13,6 +13,7 @@ use crate::script::Behaviour;
 
 /// The service with this name has no first page: it answers the probe of its node with 503.
 const API: &str = "rpc";
+pub(super) const READINESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a process has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,7 +101,7 @@ impl Workload {
             Behaviour::Closed => self.has_port(),
             Behaviour::Errors => self.is_routed(),
             Behaviour::Good | Behaviour::Slow | Behaviour::Large | Behaviour::Warming => false,
-            Behaviour::CrashesLate | Behaviour::BrokenPage | Behaviour::Leaks => false,
+            Behaviour::CrashesLate | Behaviour::Finishes | Behaviour::BrokenPage | Behaviour::Leaks => false,
         }
     }
 
@@ -143,6 +144,11 @@ impl TaskProcess {
         }
     }
 
+    /// How much later than it serves its node may count it as ready. A probe that always fails has to time out.
+    pub(crate) fn probe_time(&self) -> Duration {
+        if self.workload.service == API && self.workload.is_routed() { READINESS_TIMEOUT } else { Duration::ZERO }
+    }
+
     /// What it answers its node's probe with, once it listens.
     pub(super) fn answer(&self, is_database_down: bool, now: UnixTime) -> Answer {
         match self.workload.program {
@@ -180,6 +186,7 @@ impl TaskProcess {
             Behaviour::CrashesLate => (45_000, End::Crashed),
             Behaviour::Slow if self.task().job => (20_000, End::Succeeded),
             _ if self.task().job => (3000, End::Succeeded),
+            Behaviour::Finishes => (12_000, End::Succeeded),
             _ => return None,
         };
         Some((self.started + Duration::from_millis(millis), end))

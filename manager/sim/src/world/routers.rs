@@ -27,7 +27,6 @@ pub(crate) struct Routers {
     pub(super) request_time: Duration,
     /// Since when the database is down that all services with a host name use.
     pub(crate) outage: Option<UnixTime>,
-    pub(crate) had_outage: bool,
     /// The processes of the ready tasks, as the assignments of this log index have them.
     pub(crate) targets: Vec<(usize, TrafficState)>,
     generation: u64,

@@ -1,0 +1,252 @@
+//! Remembers when each service, node and volume was last disturbed by a fault or a request. Checkers ask it for their
+//! exemptions, each for one subject and one period, so that a fault excuses only what it can explain.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{NodeSpec, Service, Task, Volume};
+
+use super::view::is_withdrawn;
+use super::{ClusterView, Exemption};
+use crate::script::{Behaviour, MachineEvent, ScriptStep, UserRequest};
+use crate::world::{NodeMachine, TaskProcess};
+
+/// For so long after a fault, the managers may act on what was true before it.
+pub(super) const REACTION_TIME: Duration = Duration::from_secs(5);
+/// After this time, the managers have given up the tasks of a machine that is unreachable.
+const GIVE_UP_TIME: Duration = Duration::from_secs(10);
+/// A heartbeat, and as much again.
+const MIN_SLACK: Duration = Duration::from_secs(2);
+/// The replacement of a task takes fewer commits than this, and fewer messages.
+const STEPS_PER_REPLACEMENT: u32 = 15;
+const FOREVER: UnixTime = UnixTime::from_ns(i64::MAX);
+
+#[derive(Default)]
+pub(super) struct History {
+    node_specs: BTreeMap<String, NodeSpec>,
+    /// By node: its availability or its labels changed.
+    node_updates: LastTimes,
+    /// By node.
+    full_disks: LastTimes,
+    /// By the name of the volume.
+    moves: LastTimes,
+    /// By the name of the volume: a copy was lost or set back, or the user chose among the copies.
+    data_faults: LastTimes,
+    /// By the name of the volume: a disk with a copy returned to a snapshot.
+    resets: LastTimes,
+    /// By the id of the service.
+    rebalancings: LastTimes,
+    outages: Vec<Range<UnixTime>>,
+    /// When the clients last arrived at other nodes, or an outage began or ended.
+    clients_changed: UnixTime,
+    elected: UnixTime,
+    restored: UnixTime,
+    longest_commit: Duration,
+    /// Between the managers and a machine that does not count as slow.
+    longest_latency: Duration,
+}
+
+/// When something was last true, for each subject.
+#[derive(Default)]
+struct LastTimes(BTreeMap<String, UnixTime>);
+
+impl History {
+    /// Notes a step before it is taken.
+    pub(super) fn note_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
+        let now = view.now;
+        match step {
+            ScriptStep::Machine(event @ (MachineEvent::LoseVolumes | MachineEvent::Reset), node) => {
+                for name in volumes_on(node, view) {
+                    self.data_faults.note(name, now);
+                    if *event == MachineEvent::Reset {
+                        self.resets.note(name, now);
+                    }
+                }
+            }
+            ScriptStep::Request(UserRequest::Adopt(volume, _) | UserRequest::Recover(volume)) => {
+                self.data_faults.note(volume, now);
+            }
+            ScriptStep::Restore => {
+                (self.restored, self.elected) = (now, now);
+                for name in view.world.machines.keys().flat_map(|node| volumes_on(node, view)) {
+                    self.data_faults.note(name, now);
+                }
+            }
+            ScriptStep::Outage(true) => {
+                self.end_outage(now);
+                self.outages.push(now..FOREVER);
+                self.clients_changed = now;
+            }
+            ScriptStep::Outage(false) | ScriptStep::Settle => self.end_outage(now),
+            ScriptStep::Visit(_) => self.clients_changed = now,
+            ScriptStep::Elect => self.elected = now,
+            ScriptStep::Delay(delay) => self.longest_commit = self.longest_commit.max(*delay),
+            _ => {}
+        }
+    }
+
+    fn end_outage(&mut self, now: UnixTime) {
+        if let Some(outage) = self.outages.last_mut().filter(|outage| outage.end == FOREVER) {
+            outage.end = now;
+            self.clients_changed = now;
+        }
+    }
+
+    /// Notes what lasts for a time, or what the managers do later on behalf of a user.
+    pub(super) fn observe(&mut self, view: ClusterView<'_>) {
+        for node in view.state.nodes() {
+            if self.node_specs.get(&node.id) != Some(node.spec())
+                && self.node_specs.insert(node.id.clone(), node.spec().clone()).is_some()
+            {
+                self.node_updates.note(&node.id, view.now);
+            }
+        }
+        for machine in view.world.machines.values().filter(|machine| machine.disk.is_full) {
+            self.full_disks.note(&machine.name, view.now);
+        }
+        let normal = view.world.machines.values().filter(|machine| !machine.is_slow());
+        self.longest_latency = normal.map(|machine| machine.latency).fold(self.longest_latency, Ord::max);
+        for volume in view.state.moving_volumes() {
+            self.moves.note(volume.name(), view.now);
+        }
+        for service in view.services().filter(|service| service.rebalancing) {
+            self.rebalancings.note(&service.id, view.now);
+        }
+    }
+
+    /// How much later than in theory the managers may act on something.
+    pub(super) fn slack(&self) -> Duration {
+        MIN_SLACK + (self.longest_commit + self.longest_latency) * STEPS_PER_REPLACEMENT
+    }
+
+    /// Anything that has made the managers replace tasks of a service, besides its specification and its programs.
+    pub(super) fn disturbance(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
+        self.restore(since)
+            .or_else(|| machine_fault(service, since, view))
+            .or_else(|| self.node_update(service, since, view))
+            .or_else(|| self.volume_move(service, since, view))
+            .or_else(|| self.rebalancing(service, since))
+    }
+
+    pub(super) fn rebalancing(&self, service: &Service, since: UnixTime) -> Option<Exemption> {
+        self.rebalancings.is_since(&service.id, since).then_some(Exemption::Request)
+    }
+
+    /// Anything that can have made a task of a service fail before it had a process.
+    pub(super) fn start_failure(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
+        let was_full = self.full_disks.since(since).any(|node| uses_node(service, node, since, view));
+        was_full.then_some(Exemption::FullDisk).or_else(|| self.data_fault(service, view))
+    }
+
+    pub(super) fn node_update(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
+        let was_updated = self.node_updates.since(since).any(|node| uses_node(service, node, since, view));
+        was_updated.then_some(Exemption::NodeUpdate)
+    }
+
+    pub(super) fn was_node_updated(&self, node: &str, since: UnixTime) -> bool {
+        self.node_updates.is_since(node, since)
+    }
+
+    pub(super) fn volume_move(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
+        self.moves.since(since).any(|name| view.mounts(service, name)).then_some(Exemption::Move)
+    }
+
+    /// Such a fault lasts until the user decides, which scripts need not do.
+    pub(super) fn data_fault(&self, service: &Service, view: ClusterView<'_>) -> Option<Exemption> {
+        self.data_faults.0.keys().any(|name| view.mounts(service, name)).then_some(Exemption::DataFault)
+    }
+
+    pub(super) fn has_data_fault(&self, volume: &str, since: UnixTime) -> bool {
+        self.data_faults.is_since(volume, since)
+    }
+
+    pub(super) fn was_reset(&self, volume: &str, since: UnixTime) -> bool {
+        self.resets.is_since(volume, since)
+    }
+
+    pub(super) fn election(&self, since: UnixTime) -> Option<Exemption> {
+        (self.elected >= since).then_some(Exemption::Election)
+    }
+
+    pub(super) fn restore(&self, since: UnixTime) -> Option<Exemption> {
+        (self.restored >= since).then_some(Exemption::Restore)
+    }
+
+    pub(super) fn have_clients_changed(&self, since: UnixTime) -> bool {
+        self.clients_changed >= since
+    }
+
+    /// Whether a process has lacked its database at some moment.
+    pub(super) fn outage(&self, process: &TaskProcess, since: UnixTime) -> Option<Exemption> {
+        let until = process.end.map_or(FOREVER, |(at, _)| at);
+        let overlaps = |outage: &Range<UnixTime>| outage.start <= until && outage.end >= since;
+        (process.workload.is_routed() && self.outages.iter().any(overlaps)).then_some(Exemption::Outage)
+    }
+
+    /// Whether a version that answers with errors was compared with one that did so for lack of its database. It then
+    /// passes, and so do the versions that are compared with it.
+    pub(super) fn masked_errors(&self, service: &Service, view: ClusterView<'_>) -> Option<Exemption> {
+        let failing = view.world.processes_of(service).filter(|process| process.workload.program == Behaviour::Errors);
+        let mut relevant = failing.filter(|process| {
+            process.runs() || process.has_ended_after(UnixTime::from_ns(service.spec_ns) - REACTION_TIME)
+        });
+        relevant.find_map(|process| self.outage(process, UnixTime::from_ns(service.meta().created_ns)))
+    }
+}
+
+impl LastTimes {
+    fn note(&mut self, subject: &str, now: UnixTime) {
+        self.0.insert(subject.to_owned(), now);
+    }
+
+    fn is_since(&self, subject: &str, since: UnixTime) -> bool {
+        self.0.get(subject).is_some_and(|at| *at >= since)
+    }
+
+    /// The subjects for which it was true at this time, or later.
+    fn since(&self, since: UnixTime) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(move |(_, at)| **at >= since).map(|(subject, _)| subject.as_str())
+    }
+}
+
+/// Whether a machine has been connected since this moment, and nothing has happened to it.
+pub(super) fn is_fault_free(machine: &NodeMachine, since: UnixTime) -> bool {
+    machine.is_connected() && machine.last_event < since
+}
+
+/// Whether a machine has had a fault while a service used it.
+pub(super) fn machine_fault(service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
+    let mut faulty = view.world.machines.values().filter(|machine| !is_fault_free(machine, since));
+    faulty.any(|machine| uses_node(service, &machine.name, since, view)).then_some(Exemption::MachineFault)
+}
+
+/// Whether a node has had a task or a volume of a service since this moment.
+fn uses_node(service: &Service, node: &str, since: UnixTime, view: ClusterView<'_>) -> bool {
+    let machine = &view.world.machines[node];
+    let is_given_up = machine.is_unreachable && machine.last_event + GIVE_UP_TIME < since;
+    let is_active = |task: &Task| {
+        let is_over = task.observed().is_terminal() || (is_given_up && is_withdrawn(task));
+        !is_over || task.meta().updated_at() >= since
+    };
+    let has_ended_there = |process: &TaskProcess| process.node() == node && process.has_ended_after(since);
+    service.is_global()
+        || view.state.tasks_of_service(service.id()).any(|task| task.node_id == node && is_active(task))
+        || view.world.processes_of(service).any(has_ended_there)
+        || view.state.volumes().any(|volume| has_copy_on(volume, node) && view.mounts(service, volume.name()))
+}
+
+/// The names of the volumes of which a node may have a copy.
+fn volumes_on<'a>(node: &'a str, view: ClusterView<'a>) -> impl Iterator<Item = &'a str> {
+    let processes = view.world.processes.iter().filter(move |process| process.node() == node);
+    let records = view.state.volumes().filter(move |volume| has_copy_on(volume, node));
+    processes.filter_map(|process| process.workload.volume.as_deref()).chain(records.map(|volume| volume.name()))
+}
+
+fn has_copy_on(volume: &Volume, node: &str) -> bool {
+    let mut moves = volume.moving.iter().chain(&volume.last_move);
+    volume.node_id == node
+        || volume.standby.as_ref().is_some_and(|standby| standby.node_id == node)
+        || moves.any(|record| record.source_node_id == node || record.target_node_id == node)
+}

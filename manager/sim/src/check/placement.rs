@@ -1,0 +1,39 @@
+//! A process starts only where its specification allows it.
+
+use itertools::Itertools as _;
+
+use super::history::{History, REACTION_TIME, is_fault_free};
+use super::{ClusterView, Exemption, Findings, Violation};
+use crate::world::TaskProcess;
+
+pub(super) fn check_start(new: &TaskProcess, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    let (spec, node) = (&new.workload.spec, new.node());
+    let since = view.now - REACTION_TIME.max(history.slack());
+    // A machine without managers restarts its containers as it was last told.
+    let exemption = (!is_fault_free(&view.world.machines[node], since))
+        .then_some(Exemption::MachineFault)
+        .or(history.restore(since));
+    // A version that a rollout has not replaced follows its volume.
+    let service = view.service_of(new).filter(|_| new.workload.volume.is_some());
+    let is_allowed = view.allows(spec, node) || service.is_some_and(|service| view.allows_process(new, service));
+    findings
+        .check(Violation::Constraints)
+        .exempt_for(exemption)
+        .exempt_if(history.was_node_updated(node, since), Exemption::NodeUpdate)
+        .require(is_allowed, new);
+
+    let limit = spec.placement().max_replicas as usize;
+    if limit != 0 && spec.one_off.is_none() {
+        let counts = |other: &&TaskProcess| {
+            other.task().service_id == new.task().service_id
+                && other.node() == node
+                && other.workload.spec.placement().max_replicas == spec.placement().max_replicas
+                && view.is_in_service(other)
+        };
+        let replicas = view.world.running().filter(counts).collect_vec();
+        findings
+            .check(Violation::MaxReplicas)
+            .exempt_for(exemption)
+            .require(replicas.len() <= limit, replicas.iter().format(", "));
+    }
+}

@@ -1,0 +1,209 @@
+//! A process that ends by itself is replaced exactly if its restart policy allows that, and after the right delay.
+
+use std::time::Duration;
+
+use skep_proto::time::{UnixTime, duration};
+use skep_proto::v1::{RestartCondition, RestartPolicy, Service};
+
+use super::history::{History, REACTION_TIME};
+use super::view::is_withdrawn;
+use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use crate::world::{End, TaskProcess};
+
+const DEFAULT_DELAY: Duration = Duration::from_secs(5);
+/// The pause after each of several short runs in a row, as the documentation has it. The last one stays.
+const BACK_OFF_MS: [u64; 9] = [0, 0, 500, 1000, 2000, 4000, 8000, 16_000, 30_000];
+/// A longer run ends the back-off.
+const SHORT_RUN: Duration = Duration::from_mins(1);
+
+#[derive(Default)]
+pub(super) struct Restarts {
+    /// The processes that were running at the last event.
+    running: Vec<usize>,
+    /// The number of processes at the last event.
+    seen: usize,
+    ended: Vec<Ended>,
+}
+
+/// A process that has ended by itself, and has no successor yet.
+struct Ended {
+    pid: usize,
+    at: UnixTime,
+    /// When the first task in this series of restarts was created.
+    series_start: UnixTime,
+    expected: Expected,
+    /// Whether a task of its slot has had no node or no address since then.
+    has_lacked_room: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expected {
+    /// A restart after the delay of the policy, and after the back-off.
+    Restart { delay: Duration, back_off: Duration },
+    /// No restart. One would be this violation.
+    Nothing(Violation),
+    /// An earlier restart is too close to the edge of the window.
+    Either,
+}
+
+impl Restarts {
+    pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+        let processes = &view.world.processes;
+        self.running.extend(std::mem::replace(&mut self.seen, processes.len())..processes.len());
+        for pid in self.running.extract_if(.., |pid| !processes[*pid].runs()) {
+            self.ended.extend(Ended::of(pid, history, view, findings));
+        }
+        self.ended.retain_mut(|ended| ended.check(history, view, findings));
+    }
+}
+
+impl Ended {
+    /// `None`: the restart policy does not decide what follows this process.
+    fn of(pid: usize, history: &History, view: ClusterView<'_>, findings: &mut Findings) -> Option<Self> {
+        let process = &view.world.processes[pid];
+        let service = view.service_of(process).filter(|service| process.task().spec_version == service.spec_version)?;
+        let is_in_service = view.state.task(process.task().id()).is_some_and(|task| !is_withdrawn(&task));
+        let has_job_succeeded = service.is_job() && process.has_ended_as(End::Succeeded);
+        if !has_ended_by_itself(process) || !is_in_service || has_job_succeeded {
+            return None;
+        }
+        let series = series_until(pid, view);
+        let expected = expectation(service.spec().task().restart(), &series, history.slack(), findings);
+        Some(Self {
+            pid,
+            at: end_of(process),
+            series_start: series.last()?.task().meta().created_at(),
+            expected,
+            has_lacked_room: false,
+        })
+    }
+
+    /// Returns whether the result is still open.
+    fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) -> bool {
+        let old = &view.world.processes[self.pid];
+        let Some(service) = view.service_of(old).filter(|service| service.yields_to.is_empty()) else { return false };
+        self.has_lacked_room |= view.state.tasks_of_slot(service.id(), old.task().slot).any(|task| task.is_blocked());
+        let next = view.world.processes[self.pid + 1..].iter().find(|process| process.slot() == old.slot());
+        let latest_start = self.at + self.pause(service) + old.workload.program.download_time() + history.slack();
+        if next.is_none() && view.now <= latest_start {
+            return true;
+        }
+        let exemption = self.exemption(service, history, view);
+        let waited = next.map(|new| new.started.since(self.at));
+        match self.expected {
+            Expected::Nothing(check) => {
+                findings.check(check).exempt_for(exemption).require(next.is_none(), format_args!("{old} is restarted"));
+            }
+            Expected::Either => findings.check(Violation::RestartAttempts).skip(Exemption::Borderline),
+            Expected::Restart { delay, back_off } => {
+                let pause = delay.max(back_off);
+                let exemption = exemption.or(is_attempt(old, service, view).then_some(Exemption::Rollout));
+                findings.check(Violation::RestartDelay).exempt_for(exemption).require(
+                    waited.is_none_or(|time| time >= pause),
+                    format_args!("{old} is restarted after {:.1?}, and not {pause:?}", waited.unwrap_or_default()),
+                );
+                findings
+                    .check(Violation::NoRestart)
+                    .exempt_for(exemption)
+                    .exempt_for(history.election(self.at - REACTION_TIME))
+                    .exempt_if(self.has_lacked_room, Exemption::NoRoom)
+                    .require(next.is_some(), format_args!("{old} is not restarted after {pause:?}"));
+            }
+        }
+        false
+    }
+
+    /// How long it takes until a restart is due, or would be.
+    fn pause(&self, service: &Service) -> Duration {
+        match self.expected {
+            Expected::Restart { delay, back_off } => delay.max(back_off),
+            Expected::Nothing(_) | Expected::Either => delay_of(service.spec().task().restart()),
+        }
+    }
+
+    fn exemption(&self, service: &Service, history: &History, view: ClusterView<'_>) -> Option<Exemption> {
+        let old = &view.world.processes[self.pid];
+        let since = self.series_start - REACTION_TIME;
+        let has_to_leave = !view.allows(service.spec().task(), old.node());
+        (UnixTime::from_ns(service.revision_ns) > self.series_start)
+            .then_some(Exemption::Request)
+            .or(has_to_leave.then_some(Exemption::NodeUpdate))
+            .or_else(|| history.disturbance(service, since, view))
+            .or_else(|| history.start_failure(service, since, view))
+    }
+}
+
+/// A process, and those before it whose restarts have led to it. The newest is first.
+fn series_until(pid: usize, view: ClusterView<'_>) -> Vec<&TaskProcess> {
+    let last = &view.world.processes[pid];
+    let slot = view.world.processes[..=pid].iter().rev().filter(|process| process.slot() == last.slot());
+    slot.take_while(|process| process.task().spec_version == last.task().spec_version && has_ended_by_itself(process))
+        .collect()
+}
+
+fn expectation(policy: &RestartPolicy, series: &[&TaskProcess], slack: Duration, findings: &mut Findings) -> Expected {
+    let is_wanted = match policy.condition() {
+        RestartCondition::Any => true,
+        RestartCondition::OnFailure => !series[0].has_ended_as(End::Succeeded),
+        RestartCondition::None => false,
+    };
+    if !is_wanted {
+        findings.mark_if(policy.condition() == RestartCondition::OnFailure, Mark::SuccessNotRestarted);
+        return Expected::Nothing(Violation::RestartCondition);
+    }
+    let limit = if policy.max_attempts == 0 { usize::MAX } else { policy.max_attempts as usize };
+    let (fewest, most) = attempts(policy, series, slack);
+    if fewest >= limit {
+        findings.mark(Mark::AttemptsUsedUp);
+        return Expected::Nothing(Violation::RestartAttempts);
+    }
+    if most >= limit {
+        return Expected::Either;
+    }
+    findings.mark_if(series.len() > limit, Mark::AttemptLeftWindow);
+    let short_runs = series.iter().take_while(|process| run_time(process) < SHORT_RUN).count();
+    let back_off = Duration::from_millis(BACK_OFF_MS[short_runs.clamp(1, BACK_OFF_MS.len()) - 1]);
+    findings.mark_if(back_off > delay_of(policy), Mark::BackOff);
+    Expected::Restart { delay: delay_of(policy), back_off }
+}
+
+/// The least and the greatest number of restarts that can count against the policy. The managers learn of ends late.
+fn attempts(policy: &RestartPolicy, series: &[&TaskProcess], slack: Duration) -> (usize, usize) {
+    let (window, earlier) = (policy.window(), &series[1..]);
+    if window.is_zero() {
+        return (earlier.len(), earlier.len());
+    }
+    if window <= delay_of(policy) {
+        // No two restarts fit into such a window. A run that is longer than it resets the count.
+        let has_long_run = series.iter().any(|process| run_time(process) + slack > window);
+        return (if has_long_run { 0 } else { earlier.len() }, earlier.len());
+    }
+    let within =
+        |time: Duration| earlier.iter().filter(|process| end_of(series[0]).since(end_of(process)) <= time).count();
+    (within(window.saturating_sub(slack)), within(window + slack))
+}
+
+/// Whether a process ran beside the old one of its slot. A rollout may make no further attempt, or one at once.
+fn is_attempt(attempt: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
+    view.world.processes_of(service).any(|other| {
+        other.slot() == attempt.slot()
+            && other.started < attempt.started
+            && (other.runs() || other.has_ended_after(attempt.started))
+    })
+}
+
+fn has_ended_by_itself(process: &TaskProcess) -> bool {
+    process.end.is_some_and(|(_, end)| matches!(end, End::Succeeded | End::Crashed | End::Killed))
+}
+
+fn end_of(process: &TaskProcess) -> UnixTime {
+    process.end.map_or(process.started, |(at, _)| at)
+}
+
+fn run_time(process: &TaskProcess) -> Duration {
+    end_of(process).since(process.started)
+}
+
+fn delay_of(policy: &RestartPolicy) -> Duration {
+    policy.delay_ns.map_or(DEFAULT_DELAY, duration)
+}

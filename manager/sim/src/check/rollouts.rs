@@ -1,0 +1,481 @@
+//! A change of a service's image follows the user's configuration for updates, or that for rollbacks. It is no faster
+//! than that allows, and no slower.
+//!
+//! Each slot has a *turn*, which begins with the start of its first new process:
+//!
+//! | setting | promise |
+//! |---|---|
+//! | parallelism | at most so many turns last at a time |
+//! | delay | a turn lasts for this time after its process serves or has failed |
+//! | monitor | no turn of a working process ends before some process has served for this time |
+//! | order | with stop-first, the old process has ended before the turn |
+//! | failure ratio | the failure action is taken exactly if a greater share of the slots fails within the monitor time |
+//! | failure action | a pause begins no further turn, and a rollback returns to the former image |
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use skep_domain::rollout::Rollout;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{FailureAction, Service, UpdateConfig, UpdateOrder};
+
+use super::history::{History, REACTION_TIME, is_fault_free, machine_fault};
+use super::view::{image_of, is_rolling_back, parallelism, update_config};
+use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use crate::script::Behaviour;
+use crate::world::{End, TaskProcess};
+
+/// How long a stop waits for the balancer of a machine that does not answer.
+const BALANCER_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct Rollouts {
+    /// The latest revision of each service, by its id.
+    revisions: BTreeMap<String, Revision>,
+}
+
+struct Revision {
+    number: u64,
+    image: String,
+    /// `None`: the revision has kept the image.
+    change: Option<ImageChange>,
+}
+
+struct ImageChange {
+    /// The service as it was when the change began.
+    service: Service,
+    since: UnixTime,
+    config: UpdateConfig,
+    former_image: String,
+    slots: usize,
+    /// The processes with other images that were running at that time.
+    old: Vec<usize>,
+    /// Whether each slot had one working process with another image, and no further task.
+    was_steady: bool,
+    /// Whether a task has had no node or no address since then.
+    has_lacked_room: bool,
+    was_blocked: bool,
+    /// Whether the status of the service is about this change.
+    has_status: bool,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Active,
+    Paused(UnixTime),
+    Ended,
+}
+
+/// What has become of a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Completed,
+    Paused,
+    RolledBack,
+    /// The user has changed the service again, or the script has ended.
+    Unfinished,
+}
+
+/// A change with everything that its checks read.
+struct Timeline<'a> {
+    change: &'a ImageChange,
+    history: &'a History,
+    view: ClusterView<'a>,
+    /// The processes that the change has started.
+    new: Vec<&'a TaskProcess>,
+}
+
+impl Rollouts {
+    /// Follows the services from revision to revision, and their changes to their outcomes.
+    pub(super) fn observe(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+        self.revisions.retain(|id, _| view.services().any(|service| service.id == *id));
+        for service in view.services().filter(|service| !service.is_job()) {
+            let Some(revision) = self.revisions.get_mut(&service.id) else {
+                let first = Revision { number: service.revision, image: image_of(service).into(), change: None };
+                self.revisions.insert(service.id.clone(), first);
+                continue;
+            };
+            if revision.number != service.revision {
+                revision.advance(service, history, view, findings);
+            }
+            if let Some(change) = revision.change.as_mut().filter(|change| change.stage == Stage::Active) {
+                change.observe(service, history, view, findings);
+            }
+        }
+    }
+
+    /// Checks the changes that have not ended when the cluster has had time for everything.
+    pub(super) fn check_unfinished(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+        for change in self.revisions.values_mut().filter_map(|revision| revision.change.as_mut()) {
+            change.conclude(Outcome::Unfinished, history, view, findings);
+        }
+    }
+
+    pub(super) fn check_start(
+        &self,
+        new: &TaskProcess,
+        history: &History,
+        view: ClusterView<'_>,
+        findings: &mut Findings,
+    ) {
+        let Some(change) = self.revisions.get(&new.task().service_id).and_then(|revision| revision.change.as_ref())
+        else {
+            return;
+        };
+        let timeline = Timeline::of(change, history, view);
+        let begins_turn = timeline.turns().any(|first| std::ptr::eq(first, new));
+        if let Some(old) = timeline.old_process(new).filter(|_| begins_turn) {
+            timeline.check_turn(new, old, findings);
+        }
+    }
+}
+
+impl Revision {
+    fn advance(&mut self, service: &Service, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+        if let Some(change) = &mut self.change {
+            let is_by_policy = service.failed_revision == self.number;
+            let outcome = if is_by_policy { Outcome::RolledBack } else { Outcome::Unfinished };
+            if is_by_policy && change.was_steady {
+                findings.check(Violation::FailureAction).exempt_for(history.restore(change.since)).require(
+                    image_of(service) == change.former_image,
+                    format_args!("{} does not return to {}", service.name(), change.former_image),
+                );
+            }
+            change.conclude(outcome, history, view, findings);
+        }
+        let former_image = std::mem::replace(&mut self.image, image_of(service).into());
+        let is_restored = service.revision < self.number;
+        self.number = service.revision;
+        self.change =
+            (former_image != self.image && !is_restored).then(|| ImageChange::new(service, former_image, view));
+    }
+}
+
+impl ImageChange {
+    fn new(service: &Service, former_image: String, view: ClusterView<'_>) -> Self {
+        let is_old = |process: &TaskProcess| {
+            process.runs() && process.task().service_id == service.id && process.workload.image() != image_of(service)
+        };
+        let old = view.world.processes.iter().positions(is_old).collect_vec();
+        let works = |pid: &usize| {
+            let process = &view.world.processes[*pid];
+            process.workload.program.is_healthy()
+                && process.serves(view.now - process.probe_time() - REACTION_TIME)
+                && view.is_in_service(process)
+        };
+        let slots = view.wanted(service);
+        let tasks = view.state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal());
+        let was_steady = old.len() == slots && tasks.count() == slots && old.iter().all(works);
+        Self {
+            service: service.clone(),
+            since: view.now,
+            config: update_config(service),
+            former_image,
+            slots,
+            old,
+            was_steady,
+            has_lacked_room: false,
+            was_blocked: false,
+            has_status: false,
+            stage: Stage::Active,
+        }
+    }
+
+    fn observe(&mut self, service: &Service, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+        self.has_lacked_room |= view.state.tasks_of_service(service.id()).any(|task| task.is_blocked());
+        let has_status = service.update_status().started_at() >= self.since - history.slack();
+        let had_status = std::mem::replace(&mut self.has_status, has_status);
+        match (has_status, Rollout::of(service)) {
+            // As in Docker, a request without a change removes the status.
+            (false, _) if had_status => self.conclude(Outcome::Unfinished, history, view, findings),
+            (false, _) => {}
+            (true, Rollout::Running) => findings.mark_if(self.was_blocked, Mark::RolloutResumed),
+            (true, Rollout::Blocked) => self.was_blocked = true,
+            (true, Rollout::Paused) => self.conclude(Outcome::Paused, history, view, findings),
+            (true, Rollout::Done) => self.conclude(Outcome::Completed, history, view, findings),
+        }
+    }
+
+    fn conclude(&mut self, outcome: Outcome, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+        if self.stage != Stage::Active {
+            return;
+        }
+        let timeline = Timeline::of(self, history, view);
+        timeline.check_failures(outcome, findings);
+        timeline.check_pace(format_args!("{} is {outcome:?}", self.service.name()), timeline.turns().count(), findings);
+        match outcome {
+            Outcome::Completed => timeline.check_completion(findings),
+            Outcome::Paused | Outcome::RolledBack => timeline.check_action(outcome, findings),
+            Outcome::Unfinished => {}
+        }
+        self.stage = if outcome == Outcome::Paused { Stage::Paused(view.now) } else { Stage::Ended };
+    }
+}
+
+impl<'a> Timeline<'a> {
+    fn of(change: &'a ImageChange, history: &'a History, view: ClusterView<'a>) -> Self {
+        let is_new = |process: &&TaskProcess| {
+            process.task().meta().created_at() >= change.since && process.workload.image() == image_of(&change.service)
+        };
+        Self { change, history, view, new: view.world.processes_of(&change.service).filter(is_new).collect() }
+    }
+
+    /// The first new process of each slot.
+    fn turns(&self) -> impl Iterator<Item = &'a TaskProcess> {
+        self.new.iter().copied().unique_by(|process| process.slot())
+    }
+
+    /// The process that the slot had before the change, unless it has ended by itself.
+    fn old_process(&self, new: &TaskProcess) -> Option<&'a TaskProcess> {
+        let old = self.change.old.iter().map(|pid| &self.view.world.processes[*pid]);
+        old.rev().find(|old| old.slot() == new.slot() && old.workload.program.is_healthy() && !has_failed(old))
+    }
+
+    fn program(&self) -> Behaviour {
+        Behaviour::of(image_of(&self.change.service)).unwrap_or_default()
+    }
+
+    /// Whether starts and ends alone show if the version works, and no probe or request is needed for that.
+    fn is_plain(&self) -> bool {
+        use Behaviour::{CrashesEarly, CrashesLate, Exits, Good, Large, Slow};
+        matches!(self.program(), Good | Slow | Large | Exits | CrashesEarly | CrashesLate)
+    }
+
+    /// Why the times of the turns say nothing about the configuration.
+    fn disturbance(&self) -> Option<Exemption> {
+        let (service, since) = (&self.change.service, self.change.since - REACTION_TIME);
+        self.history
+            .disturbance(service, since, self.view)
+            .or_else(|| self.history.start_failure(service, since, self.view))
+            .or_else(|| self.new.iter().find_map(|process| self.history.outage(process, since)))
+    }
+
+    /// After these, the managers wait for the reports of a node before they verify its tasks.
+    fn late_verification(&self) -> Option<Exemption> {
+        let has_changed = |process: &&TaskProcess| {
+            self.view.state.node_of(process.task()).is_some_and(|node| node.meta().updated_at() > process.started)
+        };
+        let election = self.history.election(self.change.since - REACTION_TIME);
+        election.or(self.new.iter().any(has_changed).then_some(Exemption::NodeUpdate))
+    }
+
+    fn check_turn(&self, new: &TaskProcess, old: &TaskProcess, findings: &mut Findings) {
+        let ImageChange { service, config, stage, since, .. } = self.change;
+        if config.order() == UpdateOrder::StopFirst {
+            let machine = &self.view.world.machines[old.node()];
+            findings
+                .check(Violation::Order)
+                .exempt_if(!is_fault_free(machine, *since - REACTION_TIME), Exemption::MachineFault)
+                .exempt_for(self.history.rebalancing(service, *since))
+                .exempt_for(self.history.restore(*since))
+                .require(!old.runs(), format_args!("{new} starts beside {old}"));
+        }
+        match stage {
+            Stage::Paused(at) => findings
+                .check(Violation::FailureAction)
+                .exempt_for(self.history.restore(*since))
+                .exempt_for(self.history.node_update(service, *since, self.view).filter(|_| service.is_global()))
+                .require(new.task().meta().created_at() <= *at, format_args!("{new} starts during a pause")),
+            Stage::Active if self.is_plain() => {
+                self.check_parallelism(new, findings);
+                let earlier_turns = self.turns().take_while(|first| !std::ptr::eq(*first, new)).count();
+                self.check_pace(format_args!("{new} starts"), earlier_turns, findings);
+            }
+            Stage::Active | Stage::Ended => {}
+        }
+    }
+
+    /// Checks that a turn does not begin too early.
+    fn check_parallelism(&self, new: &TaskProcess, findings: &mut Findings) {
+        let config = &self.change.config;
+        let others = self.turns().filter(|first| first.slot() != new.slot() && self.old_process(first).is_some());
+        let others = others.collect_vec();
+        if others.len() < parallelism(config) {
+            return;
+        }
+        let limits = [
+            (Violation::Parallelism, Duration::ZERO, Duration::ZERO),
+            (Violation::Monitor, Duration::ZERO, config.monitor()),
+            (Violation::UpdateDelay, config.delay(), Duration::ZERO),
+        ];
+        for (check, delay, monitor) in limits {
+            if check == Violation::UpdateDelay && delay.is_zero() {
+                continue;
+            }
+            let lasts =
+                |first: &&&TaskProcess| self.end_of_turn(first, delay, monitor).is_none_or(|end| end > new.started);
+            let lasting = others.iter().filter(lasts).collect_vec();
+            findings
+                .check(check)
+                .exempt_for(self.disturbance())
+                .exempt_if(self.change.was_blocked && !delay.is_zero(), Exemption::NoRoom)
+                .require(
+                    lasting.len() < parallelism(config),
+                    format_args!("{new} starts during the turn of {}", lasting.iter().format(", ")),
+                );
+        }
+    }
+
+    /// When the turn of a slot ends in theory. `None`: that is not known yet.
+    fn end_of_turn(&self, first: &TaskProcess, delay: Duration, monitor: Duration) -> Option<UnixTime> {
+        let accepted = first.serves_from().zip(self.verified_at(monitor));
+        let as_success = accepted.map(|(serves_from, verified_at)| verified_at.max(serves_from + delay));
+        let as_failure = first.end.map(|(at, end)| if end == End::Stopped { at } else { at + delay });
+        as_success.into_iter().chain(as_failure).min()
+    }
+
+    /// When the first process with the new image has served for `monitor`, or will have.
+    fn verified_at(&self, monitor: Duration) -> Option<UnixTime> {
+        let of_image = self.view.current_processes(&self.change.service);
+        let candidates = of_image.filter(|process| process.runs() || process.has_ended_after(self.change.since));
+        let verified = candidates.filter_map(|process| {
+            let at = process.serves_from()? + monitor;
+            process.end.is_none_or(|(end, _)| end >= at).then_some(at)
+        });
+        verified.min()
+    }
+
+    /// Checks that the step after so many turns has not taken too long.
+    fn check_pace(&self, step: impl std::fmt::Display, turns: usize, findings: &mut Findings) {
+        let ImageChange { service, since, was_steady, has_lacked_room, .. } = self.change;
+        let fails_at_most_once = self.is_plain() && self.program() != Behaviour::CrashesLate;
+        if !was_steady || !fails_at_most_once || !service.yields_to.is_empty() {
+            return;
+        }
+        let Some(deadline) = self.deadline(turns) else { return };
+        let was_killed = |process: &TaskProcess| process.has_ended_as(End::Killed) && process.has_ended_after(*since);
+        findings
+            .check(Violation::SlowRollout)
+            .exempt_for(self.disturbance())
+            .exempt_for(self.late_verification())
+            .exempt_if(*has_lacked_room, Exemption::NoRoom)
+            .exempt_if(self.view.world.processes_of(service).any(was_killed), Exemption::Kill)
+            .require(self.view.now <= deadline, format_args!("{step} {:.1?} late", self.view.now.since(deadline)));
+    }
+
+    /// When the next turn has to begin, or after the last one, when the change has to end.
+    fn deadline(&self, turns: usize) -> Option<UnixTime> {
+        let ImageChange { service, config, since, slots, .. } = self.change;
+        let firsts = self.turns().take(turns);
+        let due = if turns >= *slots {
+            let results = firsts.map(|first| first.serves_from().unwrap_or(first.started) + config.monitor());
+            results.max()?
+        } else {
+            let ends = firsts.filter_map(|first| self.end_of_turn(first, config.delay(), config.monitor()));
+            // Until one task is verified, the automatic pace replaces one at a time.
+            let is_cautious = service.labels().contains_key("skep.update") && turns > 0;
+            let verified_at = if is_cautious { self.verified_at(config.monitor())? } else { *since };
+            let free_at = match turns.checked_sub(parallelism(config)) {
+                Some(ended_turns) => ends.sorted().nth(ended_turns)?,
+                None => *since,
+            };
+            free_at.max(verified_at) + self.program().download_time()
+        };
+        Some(due + self.probe_time() + self.stop_time() + self.history.slack())
+    }
+
+    fn probe_time(&self) -> Duration {
+        self.new.first().map(|process| process.probe_time()).unwrap_or_default()
+    }
+
+    /// How long the stop of an old process may take.
+    fn stop_time(&self) -> Duration {
+        let world = self.view.world;
+        let programs = self.change.old.iter().map(|pid| world.processes[*pid].workload.program);
+        let all_answer =
+            world.machines.values().all(|machine| is_fault_free(machine, self.change.since - REACTION_TIME));
+        let balancer_time = if all_answer { Duration::ZERO } else { BALANCER_TIMEOUT };
+        balancer_time + world.routers.drain_time() + programs.map(Behaviour::reaction_time).max().unwrap_or_default()
+    }
+
+    /// When each slot first lost a new process that had served for less than this time. The earliest is first.
+    fn failures(&self, monitor: Duration) -> Vec<UnixTime> {
+        let early_ends = self.new.iter().filter(|process| has_failed(process)).filter_map(|process| {
+            let (end, _) = process.end?;
+            process.serves_from().is_none_or(|from| end < from + monitor).then_some((process.slot(), end))
+        });
+        early_ends.unique_by(|(slot, _)| *slot).map(|(_, end)| end).sorted().collect()
+    }
+
+    /// The time of the failure that has exceeded the ratio.
+    fn exceeded_ratio_at(&self, failures: &[UnixTime]) -> Option<UnixTime> {
+        let exceeds = |count: usize| count as f64 / self.change.slots as f64 > self.change.config.max_failure_ratio;
+        (1..).zip(failures).find(|(count, _)| exceeds(*count)).map(|(_, at)| *at)
+    }
+
+    /// Checks that the failure action was taken if too many slots failed, and only then.
+    fn check_failures(&self, outcome: Outcome, findings: &mut Findings) {
+        let ImageChange { service, config, was_steady, was_blocked, .. } = self.change;
+        if !was_steady || !self.is_plain() {
+            return;
+        }
+        let (slack, is_enforced) = (self.history.slack(), config.failure_action() != FailureAction::Continue);
+        let exemption = self.disturbance().or(self.late_verification());
+        let certain = self.failures(config.monitor());
+        if matches!(outcome, Outcome::Paused | Outcome::RolledBack) {
+            // The verification waits for a heartbeat.
+            let possible = self.failures(config.monitor() + self.probe_time() + slack);
+            findings.check(Violation::FailureRatio).exempt_for(exemption).require(
+                is_enforced && self.exceeded_ratio_at(&possible).is_some(),
+                format_args!("{} is {outcome:?} after {} failures", service.name(), possible.len()),
+            );
+        }
+        match self.exceeded_ratio_at(&certain).filter(|_| is_enforced) {
+            Some(at) => findings
+                .check(Violation::FailureRatio)
+                .exempt_for(exemption)
+                .exempt_if(*was_blocked && config.max_failure_ratio > 0.0, Exemption::NoRoom)
+                .require(
+                    outcome != Outcome::Completed && self.view.now <= at + slack,
+                    format_args!(
+                        "{} is {outcome:?} {:.1?} after too many failures",
+                        service.name(),
+                        self.view.now.since(at)
+                    ),
+                ),
+            None if outcome == Outcome::Completed && !certain.is_empty() => {
+                findings.mark(if is_enforced { Mark::FailureWithinRatio } else { Mark::ContinuedAfterFailure });
+            }
+            None => {}
+        }
+    }
+
+    /// A rollback that fails is not rolled back.
+    fn check_action(&self, outcome: Outcome, findings: &mut Findings) {
+        let ImageChange { service, config, since, .. } = self.change;
+        let rolls_back = config.failure_action() == FailureAction::Rollback && !is_rolling_back(service);
+        findings.check(Violation::FailureAction).exempt_for(self.history.restore(*since)).require(
+            rolls_back == (outcome == Outcome::RolledBack),
+            format_args!("{} is {outcome:?} with the action {:?}", service.name(), config.failure_action()),
+        );
+    }
+
+    /// Each slot has had its turn, and its process has failed or has served for the monitor time.
+    fn check_completion(&self, findings: &mut Findings) {
+        let ImageChange { service, config, since, .. } = self.change;
+        let has_failed_in = |process: &TaskProcess| {
+            self.new.iter().any(|new| new.slot() == process.slot() && (has_failed(new) || !self.is_plain()))
+        };
+        let mut serving = self
+            .view
+            .world
+            .processes_of(service)
+            .filter(|process| self.view.is_in_service(process))
+            .filter(|process| !has_failed_in(process));
+        let unfinished = serving.find(|process| {
+            process.workload.image() != image_of(service) || !process.serves(self.view.now - config.monitor())
+        });
+        findings
+            .check(Violation::EarlyCompletion)
+            .exempt_for(machine_fault(service, *since - REACTION_TIME, self.view))
+            .exempt_for(self.history.start_failure(service, *since, self.view))
+            .exempt_for(self.history.restore(*since))
+            .require(unfinished.is_none(), unfinished.iter().format(""));
+    }
+}
+
+fn has_failed(process: &TaskProcess) -> bool {
+    process.end.is_some_and(|(_, end)| end != End::Stopped)
+}
