@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skep_net_plan::lease::Promise;
+use skep_lifecycle::floating::Promise;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{FloatingIp, FloatingVoteRequest};
 use skep_runtime::Fence;
@@ -48,25 +48,16 @@ impl Voter {
         request: FloatingVoteRequest,
     ) -> Result<bool, Status> {
         let mut promise = self.promise.lock();
-        if request.release {
-            promise.release(caller.as_str(), request.sequence);
-            return Ok(false);
-        }
-        if !known.is_some_and(|known| known.version <= request.version && may_hold(known, caller)) {
-            return Err(Status::failed_precondition("the caller is no candidate in the newest list of voters"));
-        }
         let mut next = promise.clone();
-        let is_granted = next.grant(caller.as_str(), request.sequence, Fence::now());
+        let Some(is_granted) = next.vote(known, caller, request, Fence::now()) else {
+            return Err(Status::failed_precondition("the caller is no candidate in the newest list of voters"));
+        };
         if next.node() != promise.node() {
             skep_common::file::replace(&self.file, next.node().as_bytes())?;
         }
         *promise = next;
         Ok(is_granted)
     }
-}
-
-pub(crate) fn may_hold(floating: &FloatingIp, node_id: &NodeId) -> bool {
-    floating.voters.iter().any(|voter| voter.may_hold && voter.node_id == node_id.as_str())
 }
 
 /// When the first process has started, by [`Fence::now`]. A node in a container boots later than its kernel.

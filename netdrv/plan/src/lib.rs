@@ -12,7 +12,6 @@ mod desired;
 mod diff;
 pub mod firewall;
 mod flush;
-pub mod lease;
 pub mod lost;
 mod names;
 mod namespace;

@@ -9,12 +9,15 @@
 //! - [`answer`]: which requests (start, stop, pause, remove, …) a container accepts in its state;
 //! - [`volume`]: whether a task may start on the data that its node has;
 //! - [`Check`] and [`Health`]: when its health check runs, and what the results mean.
+//!
+//! Nodes also decide two leases among themselves: that of a volume ([`standby`]), and that of the [`floating`] IP.
 #![forbid(unsafe_code)]
 
 mod answer;
 mod command;
 mod exclusive;
 mod facts;
+pub mod floating;
 mod goal;
 mod health;
 mod lifecycle;

@@ -1,5 +1,5 @@
 //! Takes the floating IP of the swarm, and keeps it while this node's router is healthy and a majority of the voters
-//! agrees. No manager takes part: they only choose the voters. [`skep_net_plan::lease`] has the rules.
+//! agrees. No manager takes part: they only choose the voters. [`skep_lifecycle::floating`] has the rules.
 //!
 //! A node that is drained or cut off from the overlay networks is a *last resort*: it gives the address up once, and
 //! asks for it later than the others. So the address stays available if no other node can take it.
@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use skep_net_plan::lease::{VOTE_TIMEOUT, lifetime_seconds};
+use skep_lifecycle::floating::{
+    AfterVote, INTERVAL, JITTER, Tally, VOTE_TIMEOUT, after_vote, lifetime_seconds, may_hold, retry_pause,
+};
 use skep_netdrv::SilentPeers;
 use skep_netdrv::floating::{FloatingError, FloatingLink};
 use skep_proto::v1::{FloatingIp, FloatingReport};
@@ -25,15 +27,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::assignments::Assignments;
-use crate::floating_voter;
 use crate::state::WorkerState;
 use hook::HookRun;
-use votes::{Tally, Votes};
+use votes::Votes;
 
-/// The time between two renewals, and between two checks of the router.
-const INTERVAL: Duration = Duration::from_millis(500);
-/// Candidates wait for a random part of this time, so that they seldom split the votes.
-const JITTER: Duration = Duration::from_millis(200);
 /// How much earlier than a last resort the other nodes may ask: enough for their next step and one split vote.
 const HEAD_START: Duration = Duration::from_millis(1500);
 /// How long the router may fail to answer. That is enough for its restart.
@@ -83,9 +80,8 @@ pub(crate) fn start(
 /// Publishes whether this node may have the address.
 async fn check_router(worker: &WorkerState, router_fails: &AtomicBool, candidacy: &watch::Sender<bool>) {
     let mut assigned = worker.assigned.subscribe();
-    let may_hold = |all: &Arc<Assignments>| {
-        all.floating().is_some_and(|floating| floating_voter::may_hold(floating, &worker.voter.node_id))
-    };
+    let is_candidate =
+        |all: &Arc<Assignments>| all.floating().is_some_and(|floating| may_hold(floating, &worker.voter.node_id));
     loop {
         let works = async {
             // Without host names, the address leads to the published ports.
@@ -96,9 +92,9 @@ async fn check_router(worker: &WorkerState, router_fails: &AtomicBool, candidacy
                 sleep(JITTER).await;
             }
         };
-        let is_wanted = may_hold(&assigned.borrow_and_update());
+        let is_wanted = is_candidate(&assigned.borrow_and_update());
         candidacy.send_replace(is_wanted && timeout(ROUTER_TIMEOUT, works).await.is_ok());
-        if is_wanted { sleep(INTERVAL).await } else { drop(assigned.wait_for(may_hold).await) }
+        if is_wanted { sleep(INTERVAL).await } else { drop(assigned.wait_for(is_candidate).await) }
     }
 }
 
@@ -190,12 +186,15 @@ impl Candidate<'_> {
             return Some(started + HOOK_PAUSE);
         }
         let result = self.renew(&floating, address).await;
-        let pause = if matches!(result, Ok(false)) { JITTER.mul_f32(0.5 + rand::random::<f32>()) } else { INTERVAL };
+        let next = match result {
+            Ok(false) => Instant::now() + retry_pause(started.elapsed(), rand::random()),
+            Ok(true) | Err(_) => started + INTERVAL,
+        };
         if !matches!(result, Ok(true)) {
             self.give_up(&floating).await;
         }
         self.report(result.err().map(|error| error.to_string()));
-        Some(started + pause)
+        Some(next)
     }
 
     fn is_last_resort(&self) -> bool {
@@ -237,20 +236,21 @@ impl Candidate<'_> {
         }
         // Unlike `Instant`, this clock continues while the machine is suspended.
         let asked = Fence::now();
-        let lifetime = move || lifetime_seconds(Fence::now().saturating_sub(asked));
+        let since_vote = move || Fence::now().saturating_sub(asked);
         let tally = timeout(VOTE_TIMEOUT, self.votes.request(floating)).await.unwrap_or(Tally::Open);
         // Providers answer ARP for all addresses.
         if tally == Tally::Granted && claim.renewals == 0 && self.hook.is_none() {
             claim.link.check_unused().await?;
         }
-        let mut seconds = lifetime();
-        if tally != Tally::Granted || seconds == 0 {
-            return Ok(tally != Tally::Refused && Instant::now() < claim.expires);
-        }
+        let mut seconds = match after_vote(tally, since_vote(), Instant::now() < claim.expires) {
+            AfterVote::Renew(seconds) => seconds,
+            AfterVote::Keep => return Ok(true),
+            AfterVote::GiveUp => return Ok(false),
+        };
         loop {
             claim.link.renew(seconds).await?;
             // The lifetime may have begun only now, and must not outlast the promises.
-            match lifetime() {
+            match lifetime_seconds(since_vote()) {
                 0 => return Ok(false),
                 left if left < seconds => seconds = left,
                 _ => break,

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_net_plan::lease::PROMISE;
+use skep_lifecycle::floating::{Ballot, JITTER, PROMISE, Tally};
 use skep_proto::id::NodeId;
 use skep_proto::v1::floating_leases_client::FloatingLeasesClient;
 use skep_proto::v1::{FloatingIp, FloatingVoteRequest, FloatingVoter};
@@ -22,14 +22,6 @@ const CALL_TIMEOUT: Duration = PROMISE;
 /// The largest answer in bytes.
 const MAX_ANSWER: usize = 256;
 
-/// What a majority has answered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Tally {
-    Granted,
-    Refused,
-    Open,
-}
-
 pub(super) struct Votes {
     worker: Arc<WorkerState>,
     /// By node id, each with the sequence number of its first call.
@@ -45,16 +37,16 @@ impl Votes {
 
     /// Asks for the lease. The caller sets the deadline.
     pub(super) async fn request(&mut self, floating: &FloatingIp) -> Tally {
-        let (mut answers, mut counts) = (self.send(floating, false), [0; 2]);
+        let (mut answers, mut ballot) = (self.send(floating, false), Ballot::new(floating.voters.len()));
         let mut deadline = tokio::time::Instant::now() + CALL_TIMEOUT;
         while let Ok(Some(is_granted)) = tokio::time::timeout_at(deadline, answers.recv()).await {
-            counts[usize::from(is_granted)] += 1;
-            if counts[usize::from(is_granted)] * 2 > floating.voters.len() {
-                return if is_granted { Tally::Granted } else { Tally::Refused };
+            let tally = ballot.count(is_granted);
+            if tally != Tally::Open {
+                return tally;
             }
             if !is_granted {
                 // After a failure, a split vote must not wait for the dead voter.
-                deadline = deadline.min(tokio::time::Instant::now() + super::JITTER);
+                deadline = deadline.min(tokio::time::Instant::now() + JITTER);
             }
         }
         Tally::Open
