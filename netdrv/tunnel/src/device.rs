@@ -18,12 +18,13 @@ use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::rtnl;
 use skep_net_kernel::tap::{Tap, VirtioHeader};
+use skep_net_paths::probe_address;
+use skep_net_paths::routes::Changes;
 
 use crate::endpoints::Endpoints;
 use crate::gso::{Coalescer, MAX_PACKET, segment_packet};
 use crate::peers::{PeerEndpoint, Peers, Remote};
-use crate::routes::Changes;
-use crate::settings::{Own, probe_address};
+use crate::settings::Own;
 
 /// Name of the tunnel's link.
 pub(crate) const LINK: &str = "tunnel";

@@ -6,8 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use skep_common::record;
-
-use crate::settings::PublicKey;
+use skep_net_paths::PublicKey;
 
 pub(crate) type Endpoints = BTreeMap<PublicKey, SocketAddr>;
 

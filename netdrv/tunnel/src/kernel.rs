@@ -15,12 +15,13 @@ use netlink_packet_wireguard::{
 use rtnetlink::{LinkUnspec, LinkWireguard};
 use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::rtnl;
+use skep_net_paths::PublicKey;
+use skep_net_paths::routes::{Changes, PeerChange};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::device::{self, LINK};
 use crate::endpoints::Endpoints;
-use crate::routes::{Changes, PeerChange};
-use crate::settings::{Own, PublicKey};
+use crate::settings::Own;
 
 /// Maximum number of peers in one netlink message, whose size is limited.
 const PEERS_PER_MESSAGE: usize = 100;

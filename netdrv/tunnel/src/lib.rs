@@ -18,10 +18,10 @@
 //!
 //! 1. The leader gives each node a tunnel address, which is its VTEP (`manager/plan/src/cluster/paths.rs`). It tries to
 //!    connect to each new node, and marks these two as behind NAT (`manager/src/nodes/reachability.rs`).
-//! 2. The tunnel's process probes each direct path (`netdrv/tunnel/src/probes.rs`), and the worker reports the peers
+//! 2. The tunnel's process probes each direct path (`netdrv/paths/src/probes.rs`), and the worker reports the peers
 //!    that don't answer.
 //! 3. The leader chooses a manager as the pair's relay. Both nodes send the packets for the other's tunnel address to
-//!    that manager (`netdrv/tunnel/src/routes.rs`), whose kernel forwards them. They keep probing the direct path.
+//!    that manager (`netdrv/paths/src/routes.rs`), whose kernel forwards them. They keep probing the direct path.
 //! 4. Calls between their daemons, and Raft's if they are managers, take the same path, with mutual TLS
 //!    (`daemon/src/identity/dial.rs`). Calls to a node that is not behind NAT don't use the tunnel.
 
@@ -34,13 +34,12 @@ mod gso;
 mod kernel;
 mod key;
 mod peers;
-mod probes;
 mod process;
-mod routes;
 mod settings;
 mod tunnel;
 
 pub use client::{Client, Error};
 pub use key::Key;
 pub use process::run;
-pub use settings::{Nat, Own, Peer, Settings};
+pub use settings::{Own, Settings};
+pub use skep_net_paths::{Nat, Peer};

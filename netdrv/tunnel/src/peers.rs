@@ -9,9 +9,10 @@ use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn};
 use boringtun::x25519::{self, StaticSecret};
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use skep_net_paths::PublicKey;
+use skep_net_paths::routes::{PeerChange, PeerRoute};
 
-use crate::routes::{PeerChange, PeerRoute};
-use crate::settings::{Own, PublicKey};
+use crate::settings::Own;
 
 /// Handshakes per second that are answered without a cookie, which proves the sender's address. `boringtun` counts each
 /// handshake twice: when it verifies the checksum, and when it processes the message.

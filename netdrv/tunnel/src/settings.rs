@@ -1,15 +1,12 @@
 //! Messages between the daemon and the tunnel's process: one JSON document per line.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use skep_common::tunnel;
+use skep_net_paths::Peer;
 
 use crate::Key;
-
-/// The public key of a node.
-pub(crate) type PublicKey = [u8; 32];
 
 /// The complete configuration of the tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,42 +32,6 @@ pub struct Own {
     pub port: u16,
     /// MTU of the tunnel in bytes.
     pub mtu: u16,
-}
-
-/// Another node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Peer {
-    /// Its public key.
-    pub key: [u8; 32],
-    /// Its address inside the tunnel.
-    pub address: IpAddr,
-    /// Where packets go until it has sent one. `None`: it has to send first.
-    pub endpoint: Option<IpAddr>,
-    /// The tunnel address of the peer that forwards the packets to and from it. `None`: they take the direct path.
-    pub relay: Option<IpAddr>,
-    /// Which ends of the path are behind NAT.
-    pub nat: Nat,
-    /// Whether the managers have declared it down.
-    pub is_down: bool,
-}
-
-/// Which ends of a path are behind NAT.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Nat {
-    /// Each node can open the path.
-    Neither,
-    /// The path stays open only while packets use it.
-    One,
-    /// There is a direct path only if the nodes share a network.
-    Both,
-}
-
-/// The address at which the direct path to a node is probed. `None`: the data path is plain.
-pub(crate) fn probe_address(address: IpAddr) -> Option<Ipv4Addr> {
-    match address {
-        IpAddr::V4(inner) if tunnel::is_tunnel_address(address) => Some(tunnel::probe_address(inner)),
-        _ => None,
-    }
 }
 
 /// A message to the process.

@@ -6,15 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use skep_net_kernel::echo::EchoSocket;
+use skep_net_kernel::echo::{self, EchoSocket};
 use skep_net_kernel::ns::Namespace;
+use skep_net_paths::probes::{Echo, Probes};
+use skep_net_paths::routes::{self, Changes, PeerChange, Routes};
+use skep_net_paths::{Nat, probe_address};
 
 use crate::device::{self, Device};
 use crate::endpoints::{Endpoints, StoredEndpoints};
 use crate::kernel::Kernel;
-use crate::probes::Probes;
-use crate::routes::{self, Changes, PeerChange, Routes};
-use crate::settings::{Nat, Own, Settings, probe_address};
+use crate::settings::{Own, Settings};
 
 /// File names of the namespace and of the learned endpoints in the tunnel's directory.
 pub(crate) const NAMESPACE: &str = "ns";
@@ -73,7 +74,7 @@ impl Tunnel {
         let backend = Backend::start(&namespace, &own).await?;
         let echoes = probe_address(own.address).map(|address| EchoSocket::open(&namespace, address)).transpose()?;
         let endpoints = StoredEndpoints::load(directory.join(ENDPOINTS));
-        let routes = routes::routes(&settings);
+        let routes = routes::routes(&settings.peers, settings.own.port);
         let mut learned = routes.clone();
         for (key, route) in &mut learned {
             route.endpoint = endpoints.get(key).or(route.endpoint);
@@ -91,7 +92,7 @@ impl Tunnel {
 
     /// Applies settings with the same [`Own`]. The sessions with unchanged peers are not interrupted.
     pub(crate) async fn set(&mut self, settings: Settings) -> Result<()> {
-        let routes = routes::routes(&settings);
+        let routes = routes::routes(&settings.peers, settings.own.port);
         self.backend.apply(&routes::changes(&self.routes, &routes)).await?;
         if settings.is_relay != self.settings.is_relay {
             set_forwarding(&self.namespace, settings.is_relay)?;
@@ -112,7 +113,8 @@ impl Tunnel {
             device.update_timers();
         }
         let Some(echoes) = &self.echoes else { return };
-        let round = self.probes.next_round(&echoes.received());
+        let received: Vec<Echo> = echoes.received().into_iter().map(as_probe).collect();
+        let round = self.probes.next_round(&received);
         let renew = |key| Some((key, PeerChange::Create(self.routes.get(&key)?.clone())));
         let _ = self.backend.apply(&round.renew.into_iter().filter_map(renew).collect()).await;
         round.probe.into_iter().for_each(|address| echoes.send(address));
@@ -129,6 +131,13 @@ impl Tunnel {
             Backend::Kernel(kernel) => kernel.remove().await,
             Backend::Process(_) => Ok(()),
         }
+    }
+}
+
+fn as_probe(echo: echo::Echo) -> Echo {
+    match echo {
+        echo::Echo::Request(source) => Echo::Request(source),
+        echo::Echo::Reply(source) => Echo::Reply(source),
     }
 }
 

@@ -31,6 +31,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-stacks",
             "skep-health",
             "skep-lifecycle",
+            "skep-net-paths",
         ],
     ),
     (
@@ -88,7 +89,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-nftables", &[]),
     ("skep-net-plan", &["skep-nftables"]),
     ("skep-net-kernel", &["skep-nftables"]),
-    ("skep-tunnel", &["skep-net-kernel"]),
+    ("skep-net-paths", &[]),
+    ("skep-tunnel", &["skep-net-kernel", "skep-net-paths"]),
     ("skep-resolver", &["skep-net-plan", "skep-net-kernel"]),
     ("skep-router", &["skep-net-kernel", "skep-net-plan", "skep-resolver"]),
     ("skep-netdrv", &["skep-net-plan", "skep-net-kernel", "skep-resolver", "skep-tunnel"]),

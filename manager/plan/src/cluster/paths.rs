@@ -1,6 +1,6 @@
 //! Gives each node its tunnel address, and chooses a relay for each pair of nodes without a direct path.
 //!
-//! Nodes report the peers that don't answer on the direct path (`netdrv/tunnel/src/probes.rs`), and keep reporting an
+//! Nodes report the peers that don't answer on the direct path (`netdrv/paths/src/probes.rs`), and keep reporting an
 //! unreliable one for a minute. So this step needs no timers: a pair has a relay while one of its nodes reports the
 //! other.
 

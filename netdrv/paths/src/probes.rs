@@ -1,4 +1,4 @@
-//! Decides which direct paths are probed in each round of one second, and what the answers mean. Pure.
+//! Decides which direct paths are probed in each round of one second, and what the answers mean.
 //!
 //! Paths through NAT, relayed paths and paths with recent losses are probed in every round. The others take turns, so
 //! an idle node has the same cost in a cluster of any size.
@@ -12,9 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use skep_net_kernel::echo::Echo;
-
-use crate::settings::{Nat, Peer, PublicKey, probe_address};
+use crate::{Nat, Peer, PublicKey, probe_address};
 
 /// The paths that take turns are probed in every fifth round, this many at a time.
 const TURN_ROUNDS: u64 = 5;
@@ -30,18 +28,27 @@ const STABLE_ANSWERS: u32 = 60;
 /// WireGuard alone would notice that after 15 seconds or more.
 const RENEW_AFTER: u32 = 3;
 
+/// An echo that has arrived, with its source address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Echo {
+    /// The probe of a peer.
+    Request(Ipv4Addr),
+    /// The answer to a probe of this node.
+    Reply(Ipv4Addr),
+}
+
 /// What to do in one round.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Round {
+pub struct Round {
     /// The peers whose sessions start again.
-    pub(crate) renew: Vec<PublicKey>,
+    pub renew: Vec<PublicKey>,
     /// The addresses that get an echo request.
-    pub(crate) probe: Vec<Ipv4Addr>,
+    pub probe: Vec<Ipv4Addr>,
 }
 
 /// The direct paths, by the probe address of the other node.
 #[derive(Debug, Default)]
-pub(crate) struct Probes {
+pub struct Probes {
     paths: BTreeMap<Ipv4Addr, DirectPath>,
     rounds: u64,
     /// The position in `paths` at which the next turn begins.
@@ -50,7 +57,7 @@ pub(crate) struct Probes {
 
 impl Probes {
     /// Keeps what is known about the peers that stay.
-    pub(crate) fn set_peers(&mut self, peers: &[Peer]) {
+    pub fn set_peers(&mut self, peers: &[Peer]) {
         let mut known = std::mem::take(&mut self.paths);
         for peer in peers {
             let Some(address) = probe_address(peer.address) else { continue };
@@ -62,7 +69,7 @@ impl Probes {
     }
 
     /// Ends a round with the echoes that have arrived in it, and plans the next one.
-    pub(crate) fn next_round(&mut self, received: &[Echo]) -> Round {
+    pub fn next_round(&mut self, received: &[Echo]) -> Round {
         for echo in received {
             let (Echo::Request(source) | Echo::Reply(source)) = echo;
             if let Some(path) = self.paths.get_mut(source) {
@@ -85,7 +92,7 @@ impl Probes {
     }
 
     /// The tunnel addresses of the peers that are up, and have no working direct path.
-    pub(crate) fn blocked(&self) -> BTreeSet<IpAddr> {
+    pub fn blocked(&self) -> BTreeSet<IpAddr> {
         let blocked = self.paths.values().filter(|path| path.is_blocked && !path.peer.is_down);
         blocked.map(|path| path.peer.address).collect()
     }

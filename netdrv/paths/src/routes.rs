@@ -1,4 +1,4 @@
-//! Which peer carries the packets of which address. Pure.
+//! Which peer carries the packets of which address.
 //!
 //! WireGuard uses one table for both directions: it sends a packet to the peer that has its destination, and accepts
 //! one only from the peer that has its source. That is why both ends of a path have to use the same relay.
@@ -6,22 +6,24 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::settings::{PublicKey, Settings, probe_address};
+use crate::{Peer, PublicKey, probe_address};
 
 /// The configuration of one peer in WireGuard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct PeerRoute {
+pub struct PeerRoute {
     /// Where a new session starts.
-    pub(crate) endpoint: Option<SocketAddr>,
+    pub endpoint: Option<SocketAddr>,
     /// The addresses inside the tunnel that are reached through this peer.
-    pub(crate) allowed: Vec<IpAddr>,
+    pub allowed: Vec<IpAddr>,
 }
 
-pub(crate) type Routes = BTreeMap<PublicKey, PeerRoute>;
+/// The configuration of all peers.
+pub type Routes = BTreeMap<PublicKey, PeerRoute>;
 
 /// What a backend has to do for one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum PeerChange {
+pub enum PeerChange {
+    /// Remove it.
     Remove,
     /// Forget all about the peer, also its learned endpoint, and start a handshake.
     Create(PeerRoute),
@@ -29,14 +31,16 @@ pub(crate) enum PeerChange {
     Allow(Vec<IpAddr>),
 }
 
-pub(crate) type Changes = Vec<(PublicKey, PeerChange)>;
+/// In the order in which a backend applies them.
+pub type Changes = Vec<(PublicKey, PeerChange)>;
 
-pub(crate) fn routes(settings: &Settings) -> Routes {
-    let keys: BTreeMap<IpAddr, PublicKey> = settings.peers.iter().map(|peer| (peer.address, peer.key)).collect();
+/// `port`: the UDP port of all nodes.
+pub fn routes(peers: &[Peer], port: u16) -> Routes {
+    let keys: BTreeMap<IpAddr, PublicKey> = peers.iter().map(|peer| (peer.address, peer.key)).collect();
     let mut routes = Routes::new();
-    for peer in &settings.peers {
+    for peer in peers {
         let direct = routes.entry(peer.key).or_default();
-        direct.endpoint = peer.endpoint.map(|address| SocketAddr::new(address, settings.own.port));
+        direct.endpoint = peer.endpoint.map(|address| SocketAddr::new(address, port));
         direct.allowed.extend(probe_address(peer.address).map(IpAddr::from));
         let carrier = peer.relay.and_then(|relay| keys.get(&relay)).unwrap_or(&peer.key);
         routes.entry(*carrier).or_default().allowed.push(peer.address);
@@ -45,7 +49,7 @@ pub(crate) fn routes(settings: &Settings) -> Routes {
 }
 
 /// The changes from one configuration to the next. Removals come first.
-pub(crate) fn changes(current: &Routes, wanted: &Routes) -> Changes {
+pub fn changes(current: &Routes, wanted: &Routes) -> Changes {
     let removed = current.keys().filter(|key| !wanted.contains_key(*key)).map(|key| (*key, PeerChange::Remove));
     let changed = wanted.iter().filter_map(|(key, route)| Some((*key, change(current.get(key), route)?)));
     removed.chain(changed).collect()
@@ -63,7 +67,7 @@ fn change(current: Option<&PeerRoute>, wanted: &PeerRoute) -> Option<PeerChange>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Key, Nat, Own, Peer};
+    use crate::Nat;
 
     fn inner(number: u8) -> IpAddr {
         [240, 0, 0, number].into()
@@ -79,8 +83,7 @@ mod tests {
     }
 
     fn routes_of(peers: &[Peer]) -> Routes {
-        let own = Own { key: Key::generate(), address: inner(9), endpoint: inner(9), port: 4790, mtu: 1440 };
-        routes(&Settings { own, peers: peers.to_vec(), is_relay: false })
+        routes(peers, 4790)
     }
 
     #[test]
