@@ -328,6 +328,8 @@ impl<'a> Draft<'a> {
         earlier.status = change.status.or(earlier.status.take());
         earlier.attachments.extend(change.attachments);
         earlier.detach_network_ids.extend(change.detach_network_ids);
+        earlier.tunnel_number = change.tunnel_number.or(earlier.tunnel_number);
+        earlier.relays.extend(change.relays);
         earlier.drain |= change.drain;
         earlier.drain_start_first |= change.drain_start_first;
     }
