@@ -7,11 +7,13 @@ use std::time::Duration;
 use skep_common::labels::Failover;
 use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Node, NodeState, Standby, StandbyFacts, StandbyReport, StandbyView, Volume, VolumeMove};
+use skep_proto::v1::{
+    MovePhase, Node, NodeState, Standby, StandbyFacts, StandbyReport, StandbyView, Task, Volume, VolumeMove,
+};
 use skep_state::State;
 
 use crate::nodes::{is_silent, node_name, node_state};
-use crate::volumes::copy_on;
+use crate::volumes::{copy_on, users};
 
 /// A copy that lags further behind its primary takes over only if the user says so.
 const MAX_LAG: Duration = Duration::from_secs(60);
@@ -171,6 +173,24 @@ fn standby_id(volume: &Volume) -> Option<&str> {
 /// What volumes that are tied together ask for. A user who wants to decide for one of them decides for all.
 pub fn failover_of<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Option<Failover> {
     volumes.filter_map(Volume::wanted_failover).max()
+}
+
+/// Whether a task has ended with the lease of one of its volumes, whose standby has then taken over. A node whose daemon
+/// hangs does not report that.
+pub fn was_killed_by_fence(state: &State, task: &Task) -> bool {
+    let has_ended_its_lease = |record: &VolumeMove| {
+        record.source_node_id == task.node_id
+            && matches!(record.phase(), MovePhase::Switched | MovePhase::Done)
+            && record.lost.is_some_and(|lost| lost.until_ns != 0)
+            && task.meta().created_at() < record.checked_at()
+    };
+    let mut taken_over = state
+        .volumes_with_standby()
+        .filter(|volume| volume.moving.iter().chain(&volume.last_move).any(has_ended_its_lease));
+    taken_over.any(|volume| {
+        let former = Volume { node_id: task.node_id.clone(), ..Volume::clone(volume) };
+        users(state, &former).iter().any(|user| user.id == task.id)
+    })
 }
 
 /// Whether the daemon of a node sends its heartbeats.

@@ -11,6 +11,7 @@ use skep_domain::rollout::Rollout;
 use skep_domain::round::draft::Draft;
 use skep_domain::services::slots::{self, Slot, SlotState, Slots, is_live, is_tied};
 use skep_domain::services::target::Target;
+use skep_domain::volumes::pair::was_killed_by_fence;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, ReplacementCause, Service, Task, TaskChange, TaskState};
 use skep_state::State;
@@ -130,7 +131,8 @@ fn take_over<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>
 /// Whether the successors of these tasks have to wait. They start after the last one has ended, or after a timeout.
 pub(super) fn awaits_end(draft: &mut Draft<'_>, view: &State, service: &Service, stopping: &[&Task]) -> bool {
     let timeout = || STOP_TIMEOUT + defaults::stop_grace(service) + deregistration::requests_timeout(view, service);
-    let awaited = stopping.iter().filter(|task| !is_lost(view, task) && !is_stuck(view, service, task));
+    let is_given_up = |task: &Task| is_lost(view, task) || is_stuck(view, service, task);
+    let awaited = stopping.iter().filter(|task| !is_given_up(task) && !was_killed_by_fence(view, task));
     let since =
         awaited.map(|task| if task.deregistered_version == 0 { draft.now } else { task.deregistered_at() }).max();
     let until = since.map(|since| since + timeout()).filter(|until| draft.now < *until);
