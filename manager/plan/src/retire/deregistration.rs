@@ -17,6 +17,9 @@ use skep_state::{NodeBaseline, State};
 
 /// How long to wait for acknowledgements of the balancers.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long open requests delay the stop of a task whose service has lost its host name, and with it its drain timeout.
+/// This is the default of that timeout.
+const FORMER_HOST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What deregistered tasks have waited for in the last round, so that an acknowledgement does not make the next one
 /// read all nodes.
@@ -72,7 +75,8 @@ pub(crate) fn advance(draft: &mut Draft<'_>, balancers: &mut Balancers, inputs: 
         let busy_until = || {
             let busy = busy.get_or_init(|| busy_tasks(&view, balancers));
             let service = view.service(task.service_id()).filter(|_| busy.contains(&task.id))?;
-            Some(task.deregistered_at() + requests_timeout(&view, &service))
+            let timeout = drain_timeout(&view, &service).unwrap_or(FORMER_HOST_TIMEOUT);
+            Some(task.deregistered_at() + timeout)
         };
         let is_routed = !idle && task.http_port.is_some();
         if let Some(until) = is_routed.then(busy_until).flatten().filter(|until| draft.now < *until) {
@@ -113,7 +117,12 @@ fn is_acknowledged(
 
 /// How long the open requests of routers may delay the stop of a service's task.
 pub(crate) fn requests_timeout(state: &State, service: &Service) -> Duration {
-    state.settings(service).http.as_ref().map(|http| http.drain_timeout).unwrap_or_default()
+    drain_timeout(state, service).unwrap_or_default()
+}
+
+/// `None`: the service has no host name.
+fn drain_timeout(state: &State, service: &Service) -> Option<Duration> {
+    state.settings(service).http.as_ref().map(|http| http.drain_timeout)
 }
 
 /// The ids of the deregistered tasks that still answer a request. A node has these stored before it acknowledges
