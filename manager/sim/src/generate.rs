@@ -54,6 +54,8 @@ pub enum Feature {
     LongRequests,
     Clocks,
     Pauses,
+    FloatingIp,
+    Paths,
 }
 
 /// Templates by the feature that enables them. `a|b` is one of the alternatives, `;` separates lines, and words in
@@ -67,6 +69,8 @@ const SETUP: &Templates = &[
     (Feature::Latencies, "peer-latency NODE 5ms|peer-latency NODE 200ms|peer-latency NODE 2s"),
     (Feature::LongRequests, "requests 100ms|requests 3s|requests 8s|requests 1m"),
     (Feature::Clocks, "drift n1 DRIFT;drift n2 DRIFT;drift NODE DRIFT"),
+    (Feature::FloatingIp, "floating-ip"),
+    (Feature::Paths, "encrypt;promote NODE;promote PEER"),
 ];
 
 const PROGRAMS: &Templates = &[
@@ -153,6 +157,8 @@ const STEPS: &Templates = &[
     (Feature::Latencies, "latency NODE LATENCY|peer-latency NODE LATENCY|latency NODE 7s;STEP;PAUSE;latency NODE 5ms"),
     (Feature::Clocks, "clock NODE 3s|clock NODE -3s|clock NODE 50s|clock NODE -50s"),
     (Feature::Pauses, "pause-daemon NODE;PAUSE;repair NODE|pause-machine NODE;PAUSE;repair NODE|pause-daemon NODE"),
+    (Feature::FloatingIp, "nodes 1|partition NODE;PAUSE;repair NODE|lose-peers NODE;PAUSE|power-off NODE;run 30s"),
+    (Feature::Paths, "block NODE PEER;run 20s|flap NODE PEER;run 1m|block NODE PEER;PAUSE;unblock NODE PEER;run 80s"),
     (Feature::Elections, "elect"),
     (Feature::SlowLog, "delay 50ms|delay 300ms|refuse COUNT"),
     (Feature::LostVolumes, "lose-volumes NODE"),
@@ -220,11 +226,14 @@ impl Generator {
     /// Chooses an alternative, and replaces its placeholders. All of them mean the same node and service.
     fn expand(&mut self, template: &str) -> String {
         let (node, service) = (1 + self.below(self.nodes), self.pick(&self.services.clone()));
+        // Another node, if there is one.
+        let peer = 1 + (node + self.below(self.nodes.max(2) - 1)) % self.nodes;
         let mut text = String::new();
         for (_, word) in &self.alternative(template).chars().chunk_by(char::is_ascii_uppercase) {
             let word: String = word.collect();
             text += &match word.as_str() {
                 "NODE" => format!("n{node}"),
+                "PEER" => format!("n{peer}"),
                 "SERVICE" => service.split(' ').take(1).collect(),
                 "DEFINITION" => self.expand(service),
                 "COUNT" => self.expand("1|1|2|3|3|5"),

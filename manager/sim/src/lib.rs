@@ -1,12 +1,13 @@
 //! Simulates a whole cluster in one thread, with simulated time.
 //!
-//! The decisions are real: the state, the planner, stacks, moves, conditions, and the life cycle of containers. What
-//! surrounds them is a model, and that model is the truth against which they are checked.
+//! The decisions are real: the state, the planner, stacks, moves, conditions, the life cycle of containers, the
+//! leases, and the probes of paths. What surrounds them is a model, and that model is the truth against which they
+//! are checked.
 //!
 //! ```text
 //! seed --generate--> script --> simulation --> violations --shrink--> a short script
 //!                                 |- managers   a log, its leader, and the requests of users
-//!                                 |- world      machines, disks and processes
+//!                                 |- world      machines, disks, processes, clocks and networks
 //!                                 '- check      seven checkers
 //! ```
 //!

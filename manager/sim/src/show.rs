@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use itertools::Itertools as _;
+use skep_domain::routing::floating;
 use skep_domain::text::kind_name;
 use skep_domain::volumes::{Mounters, pair};
 use skep_plan::standby;
@@ -13,6 +14,7 @@ use skep_state::State;
 use crate::check::ClusterView;
 use crate::managers;
 use crate::script::Listing;
+use crate::world::carrier;
 
 /// The last description of the state, with one line for each object.
 #[derive(Default)]
@@ -22,7 +24,14 @@ impl Trace {
     /// The lines that are new since the last call.
     pub(crate) fn changes(&mut self, state: &State) -> Vec<String> {
         let tasks = state.tasks().map(|stored| format!("task {} {}", stored.id, task(state, stored)));
-        let nodes = state.nodes().map(|node| format!("node {} {:?}", node.id, node.status().state()));
+        let nodes = state.nodes().map(|node| {
+            let relays = node.relays.iter().map(|(peer, relay)| format!(", {peer} through {relay}")).join("");
+            format!("node {} {:?}{relays}", node.id, node.status().state())
+        });
+        let voters = floating::of(state).map(|list| {
+            let voters = list.voters.iter().map(|voter| (&voter.node_id, voter.may_hold));
+            format!("voters {} {:?}", list.version, voters.collect_vec())
+        });
         let updates = state.services().filter_map(|service| {
             let update = service.update_status.as_ref()?;
             Some(format!("service {} {:?}: {}", service.name(), update.state(), update.message))
@@ -33,7 +42,7 @@ impl Trace {
             let standby = volume.standby.as_ref().map(|standby| format!(" {standby:?}")).unwrap_or_default();
             format!("volume {} on {} {}{standby}", volume.id, volume.node_id, phase.unwrap_or_default())
         });
-        let lines = tasks.chain(nodes).chain(updates).chain(volumes).chain(deployments(state)).collect();
+        let lines = tasks.chain(nodes).chain(voters).chain(updates).chain(volumes).chain(deployments(state)).collect();
         let before = std::mem::replace(&mut self.0, lines);
         self.0.difference(&before).cloned().collect()
     }
@@ -54,6 +63,8 @@ pub(crate) fn table(table: Listing, view: ClusterView<'_>) -> Vec<String> {
             copies.map(|(node, (name, copy))| format!("{name} on {node}: {} writers", copy.content.len())).collect()
         }
         Listing::Standby => standbys(state, now),
+        Listing::FloatingIp => vec![floating_ip(view)],
+        Listing::Paths => paths(view),
         Listing::Stack => deployments(state).collect(),
         Listing::Status => {
             let conditions = managers::status(state, now);
@@ -90,12 +101,13 @@ fn service(view: ClusterView<'_>, service: &Service) -> String {
     format!("{} serves [{images}]{}", service.name(), update.unwrap_or_default())
 }
 
-/// Times are in seconds before now, so use this only where they do not depend on the planner.
+/// The only table with times, because users decide by them. They depend on the nodes, and hardly on the planner.
 fn standbys(state: &State, now: UnixTime) -> Vec<String> {
     let mut lines: Vec<String> = state.volumes().flat_map(|volume| standby_of(state, volume, now)).collect();
     for (volume, group) in standby::groups(state, &Mounters::new(state)) {
         let reason = group.map_err(Into::into).and_then(|group| group.require_protection(now)).err();
-        lines.extend(reason.map(|reason| format!("{} unprotected: {reason}", volume.id)));
+        let text = reason.map(|reason| format!("{} unprotected: {reason}", volume.id)).unwrap_or_default();
+        lines.extend(text.lines().take(1).map(String::from));
     }
     lines
 }
@@ -125,6 +137,22 @@ fn standby_of(state: &State, volume: &Volume, now: UnixTime) -> Vec<String> {
         lines.push(format!("{} saved no writes from {} until {until}", volume.id, age(lost.from_ns)));
     }
     lines
+}
+
+fn floating_ip(view: ClusterView<'_>) -> String {
+    let holders = view.world.machines.values().filter(|machine| machine.floating.address_until > view.now);
+    let voters = floating::of(view.state).unwrap_or_default().voters;
+    let voters = voters.iter().map(|voter| &voter.node_id).sorted().join(" ");
+    format!("on [{}], voters [{voters}]", holders.map(|machine| &machine.name).join(" "))
+}
+
+fn paths(view: ClusterView<'_>) -> Vec<String> {
+    let pairs = view.world.machines.values().array_combinations();
+    let lines = pairs.filter_map(|[a, b]| match carrier(a, b).filter(|_| view.world.can_exchange(a, b, view.now)) {
+        None => Some(format!("{} and {}: no path", a.name, b.name)),
+        Some(relay) => (*relay != b.name).then(|| format!("{} and {}: through {relay}", a.name, b.name)),
+    });
+    lines.collect()
 }
 
 fn deployments(state: &State) -> impl Iterator<Item = String> {

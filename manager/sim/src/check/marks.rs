@@ -45,6 +45,10 @@ pub(crate) enum Mark {
     BalancerTimeout,
     /// A task was stopped because a request did not end in time.
     DrainTimeout,
+    FloatingIpMoved,
+    VotersChanged,
+    Relayed,
+    RelayReplaced,
 }
 
 impl Mark {
@@ -66,6 +70,7 @@ impl Mark {
                 | Self::FailoverWithWrongClock
                 | Self::BalancerTimeout
                 | Self::DrainTimeout
+                | Self::RelayReplaced
         )
     }
 }

@@ -10,9 +10,11 @@ mod convergence;
 mod coverage;
 mod failover;
 mod findings;
+mod floating;
 mod history;
 mod jobs;
 mod marks;
+mod paths;
 mod placement;
 mod requests;
 mod restarts;
@@ -201,6 +203,24 @@ pub enum Violation {
     /// A process gets its stop signal while a router waits for its answer.
     #[strum(to_string = "stops/cut-request")]
     CutRequest,
+    /// Two machines have the floating IP.
+    #[strum(to_string = "floating/two-holders")]
+    TwoHolders,
+    /// No machine has the floating IP, although a majority of its voters is connected.
+    #[strum(to_string = "floating/no-holder")]
+    NoHolder,
+    /// Two nodes can't exchange packets, although their direct path or a relay would work.
+    #[strum(to_string = "paths/no-path")]
+    NoPath,
+    /// The two ends of a path have different relays.
+    #[strum(to_string = "paths/relays-differ")]
+    RelaysDiffer,
+    /// A pair keeps its relay after the repair of its direct path.
+    #[strum(to_string = "paths/needless-relay")]
+    NeedlessRelay,
+    /// The relay of a pair changes again and again.
+    #[strum(to_string = "paths/flapping")]
+    RelayFlaps,
     /// An assertion has failed.
     #[strum(to_string = "panic")]
     Panic,
@@ -220,6 +240,8 @@ pub(crate) struct Checkers {
     jobs: jobs::Jobs,
     requests: requests::RequestCheck,
     stops: stops::Stops,
+    floating: floating::FloatingCheck,
+    paths: paths::PathCheck,
     standbys: standby::Standbys,
     /// The number of processes whose start was checked.
     checked_starts: usize,
@@ -228,6 +250,8 @@ pub(crate) struct Checkers {
 impl Checkers {
     pub(crate) fn before_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
         self.history.note_step(step, view);
+        self.floating.note_step(step, view.now);
+        self.paths.note_step(step, view.now);
     }
 
     pub(crate) fn after_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
@@ -246,6 +270,7 @@ impl Checkers {
         }
         if matches!(step, ScriptStep::Run(_) | ScriptStep::Settle) {
             availability::check_failover(history, view, findings);
+            self.paths.check_packets(view, findings);
             self.standbys.check_claims(history, view, findings);
             conditions::check(history, view, findings);
         }
@@ -257,6 +282,7 @@ impl Checkers {
         self.safety.note_adoptions(view, findings);
         self.jobs.note_successes(view);
         self.stops.note_withdrawals(commit, view);
+        self.paths.check_choices(commit, view, findings);
         self.standbys.check_promotions(view, findings);
         self.availability.check_stops(commit, history, view, findings);
         self.rollouts.observe(history, view, findings);
@@ -285,6 +311,7 @@ impl Checkers {
         self.failovers.check(history, view, findings);
         self.requests.check(history, view, findings);
         self.stops.check(view, findings);
+        self.floating.check(view, findings);
         self.standbys.check_fences(view, findings);
     }
 

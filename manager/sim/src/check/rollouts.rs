@@ -24,7 +24,7 @@ use super::history::{History, REACTION_TIME, is_fault_free, machine_fault};
 use super::view::{image_of, is_rolling_back, parallelism, update_config};
 use super::{ClusterView, Exemption, Findings, Mark, Violation};
 use crate::script::Behaviour;
-use crate::world::{End, TaskProcess};
+use crate::world::{DRAIN_TIMEOUT, End, TaskProcess};
 
 /// How long a stop waits for the balancer of a machine that does not answer.
 const BALANCER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -387,7 +387,10 @@ impl<'a> Timeline<'a> {
         let all_answer =
             world.machines.values().all(|machine| is_fault_free(machine, self.change.since - REACTION_TIME));
         let balancer_time = if all_answer { Duration::ZERO } else { BALANCER_TIMEOUT };
-        balancer_time + world.routers.drain_time() + programs.map(Behaviour::reaction_time).max().unwrap_or_default()
+        // A router that does not answer can't report the end of its requests.
+        let drain_time = world.routers.drain_time();
+        let router_time = if all_answer || drain_time.is_zero() { drain_time } else { DRAIN_TIMEOUT };
+        balancer_time + router_time + programs.map(Behaviour::reaction_time).max().unwrap_or_default()
     }
 
     /// When each slot first lost a new process that had served for less than this time. The earliest is first.

@@ -119,7 +119,7 @@ impl Standbys {
         if !process.workload.volume.as_ref().is_some_and(|name| machine.disk.lacks_lease(name, view.now)) {
             return;
         }
-        let was_reachable = machine.connected_since.is_some_and(|at| at < since) && machine.last_slow < since;
+        let was_reachable = machine.connected_since.is_some_and(|at| at < since) && machine.slow_until < since;
         let volume = process.workload.volume.as_ref().and_then(|name| view.state.volume(VolumeId::new(name)));
         let is_given_up = volume.is_none_or(|volume| {
             let mut moves = volume.moving.iter().chain(&volume.last_move);

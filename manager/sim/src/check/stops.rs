@@ -88,7 +88,7 @@ impl Withdrawal {
         if process.workload.is_routed() {
             let is_open = machine.balancer.has_open_request(&process.task().id, view.now);
             let has_timed_out = waited >= DRAIN_TIMEOUT;
-            let was_given_up = waited >= BALANCER_TIMEOUT && machine.last_slow >= self.at;
+            let was_given_up = waited >= BALANCER_TIMEOUT && machine.slow_until >= self.at;
             findings.mark_if(is_open && has_timed_out, Mark::DrainTimeout);
             findings
                 .check(Violation::CutRequest)

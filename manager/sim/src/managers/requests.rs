@@ -1,12 +1,15 @@
 //! Turns the requests of users into commands. Models `manager/src/control/`.
 
 use skep_admission::validate;
-use skep_domain::one_off;
+use skep_domain::{one_off, routing};
 use skep_plan::moves::{self, MoveMode};
 use skep_plan::rebalance;
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
-use skep_proto::v1::{Action, Availability, DeployStackRequest, ManagerInfo, Node, Role, Service, StackDocument};
+use skep_proto::v1::{
+    Action, Availability, Cluster, DataPath, DeployStackRequest, ManagerInfo, Node, Role, Service, StackDocument,
+    UpdateRoutingRequest,
+};
 use skep_stacks::stack;
 use skep_state::State;
 
@@ -14,6 +17,7 @@ use super::{Managers, Refusal};
 use crate::script::{Definition, NODE_LABEL, NodeUpdate, UserRequest};
 
 const AUTHOR: &str = "user@n1";
+const FLOATING_IP: &str = "203.0.113.9";
 
 impl Managers {
     pub(crate) fn handle(&mut self, request: &UserRequest, now: UnixTime) -> Result<(), Refusal> {
@@ -48,6 +52,15 @@ impl Managers {
             UserRequest::Revert => self.deploy(None, now)?,
             UserRequest::Node(update, name) => update_node(state, name, *update)?,
             UserRequest::Promote(name) => vec![Action::put(promoted(state, node(state, name)?))],
+            UserRequest::FloatingIp => {
+                let request = UpdateRoutingRequest { floating_ip: Some(FLOATING_IP.into()), ..Default::default() };
+                vec![Action::put(routing::settings::updated(state, request)?)]
+            }
+            UserRequest::Encrypt => {
+                let mut cluster = Cluster::clone(&*state.cluster().ok_or("there is no cluster")?);
+                cluster.spec.get_or_insert_default().set_data_path(DataPath::Encrypted);
+                vec![Action::put(cluster)]
+            }
             UserRequest::Evacuate(name) => match moves::start_drain(state, &node(state, name)?, &[], false, &id, now) {
                 (actions, _) if actions.is_empty() => update_node(state, name, NodeUpdate::Drain)?,
                 (actions, _) => actions,

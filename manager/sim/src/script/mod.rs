@@ -25,7 +25,7 @@ use strum::EnumString;
 pub(crate) use behaviour::Behaviour;
 pub use setting::{Definition, RolloutSetting, Setting};
 pub(crate) use setting::{MEMORY_BYTES, NETWORK, NODE_LABEL, STANDBY_LABEL};
-pub use world::{Timing, WorldChange};
+pub use world::{PathState, Timing, WorldChange};
 
 /// A part of a script that has no meaning.
 #[derive(Debug, thiserror::Error)]
@@ -100,6 +100,10 @@ pub enum UserRequest {
     Recover(String),
     /// `promote n2`: the node counts as a manager. The log does not depend on its machine.
     Promote(String),
+    /// `floating-ip`: the swarm gets one.
+    FloatingIp,
+    /// `encrypt`: the swarm uses the encrypted data path.
+    Encrypt,
 }
 
 /// A change of the specification of a node.
@@ -164,6 +168,10 @@ pub enum Listing {
     Volumes,
     /// What users learn about standby copies.
     Standby,
+    /// The machines that have the floating IP, and its voters.
+    FloatingIp,
+    /// The pairs of machines whose packets take a relay, or do not arrive.
+    Paths,
     /// The results of the stack's deployments.
     Stack,
     /// The conditions.
@@ -215,6 +223,8 @@ impl UserRequest {
             ["move", volume, node] => Self::Move(volume.into(), node.into()),
             ["adopt", volume, node] => Self::Adopt(volume.into(), node.into()),
             ["recover", volume] => Self::Recover(volume.into()),
+            ["floating-ip"] => Self::FloatingIp,
+            ["encrypt"] => Self::Encrypt,
             ["promote", node] => Self::Promote(node.into()),
             [update, node] => Self::Node(parse(update)?, node.into()),
             _ => return Err(Error(words.join(" "))),

@@ -11,8 +11,21 @@ use super::{Error, duration, parse};
 pub enum WorldChange {
     /// A change of one machine. `repair` does not end it, and `settle` ends only latencies.
     Machine(String, Timing),
+    /// `block n1 n2`: what happens to the tunnel's packets from the first node to the second.
+    Path(PathState, String, String),
     /// `requests 8s`: each request to a host name takes so long.
     RequestTime(Duration),
+}
+
+/// The state of the direct path from one tunnel to another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PathState {
+    /// `unblock n1 n2`, for both directions
+    Working,
+    /// `block n1 n2`
+    Blocked,
+    /// `flap n1 n2`: it fails and works in turns of eight seconds.
+    Flapping,
 }
 
 /// How late the messages of a machine are, or how wrong its clocks.
@@ -37,6 +50,9 @@ impl WorldChange {
             ["peer-latency", node, time] => Self::Machine(node.into(), Timing::PeerLatency(duration(time)?)),
             ["drift", node, percent] => Self::Machine(node.into(), Timing::Drift(parse(percent)?)),
             ["clock", node, offset] => Self::Machine(node.into(), Timing::ClockOffset(offset_ns(offset)?)),
+            ["unblock", from, to] => Self::Path(PathState::Working, from.into(), to.into()),
+            ["block", from, to] => Self::Path(PathState::Blocked, from.into(), to.into()),
+            ["flap", from, to] => Self::Path(PathState::Flapping, from.into(), to.into()),
             _ => return Ok(None),
         }))
     }

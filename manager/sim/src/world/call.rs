@@ -35,6 +35,10 @@ pub(super) enum Progress<T> {
 }
 
 impl Link {
+    /// From a daemon to itself.
+    pub(super) const LOCAL: Self =
+        Self { is_up: true, delay: Duration::ZERO, is_caller_paused: false, is_callee_paused: false };
+
     /// The link to an unknown machine is down.
     pub(super) fn between(caller: &NodeMachine, callee: Option<&NodeMachine>) -> Self {
         let is_caller_paused = caller.daemon == Daemon::Paused;

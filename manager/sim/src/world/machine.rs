@@ -13,10 +13,12 @@ use super::balancer::Balancer;
 use super::clock::Clock;
 use super::container::{Host, TaskRunner};
 use super::disk::Disk;
+use super::floating::FloatingMember;
 use super::moves::Transfer;
 use super::routers::Routers;
 use super::session::Session;
 use super::standby::StandbyMemory;
+use super::tunnel::Tunnel;
 use crate::script::MachineEvent;
 
 /// A longer latency is a fault. With a shorter one, all promises about times hold.
@@ -37,17 +39,19 @@ pub(crate) struct NodeMachine {
     pub(crate) disk: Disk,
     pub(crate) clock: Clock,
     pub(crate) balancer: Balancer,
+    pub(crate) floating: FloatingMember,
+    pub(super) tunnel: Tunnel,
     /// When the last [`MachineEvent`] happened, or the machine was last slow.
     pub(crate) last_event: UnixTime,
-    /// When it last had a latency that is a fault.
-    pub(crate) last_slow: UnixTime,
+    /// When the last message arrives whose latency is a fault.
+    pub(crate) slow_until: UnixTime,
     pub(super) daemon: Daemon,
     /// Since when the whole machine is paused. Its clocks catch up when it resumes.
     pub(super) paused_since: Option<UnixTime>,
     /// The time of a message to or from the managers.
     pub(crate) latency: Duration,
     /// What this machine adds to the time of a message to or from another one.
-    pub(super) peer_latency: Duration,
+    pub(crate) peer_latency: Duration,
     /// Whether its daemon has got assignments since it started.
     pub(crate) is_confirmed: bool,
     /// Since when it has had a session without a break.
@@ -120,6 +124,9 @@ impl NodeMachine {
             MachineEvent::FillDisk => self.disk.is_full = true,
             MachineEvent::Repair if self.is_connected() && self.reaches_peers() && !self.disk.is_full => return,
             MachineEvent::Repair => {
+                if self.daemon == Daemon::Stopped {
+                    self.floating.start_daemon(self.clock.steady(now));
+                }
                 (self.peers, self.paused_since) = (None, None);
                 (self.daemon, self.is_unreachable, self.disk.is_full) = (Daemon::Running, false, false);
             }
@@ -145,13 +152,15 @@ impl NodeMachine {
         self.containers.values_mut().for_each(|container| container.lose_power(processes, now));
         self.reservations.clear();
         self.disk.volumes.values_mut().flat_map(|volume| &mut volume.lease).for_each(|lease| lease.1 = now);
-        self.balancer = Balancer::default();
+        (self.balancer, self.tunnel) = (Balancer::default(), Tunnel::default());
+        self.floating.boot(self.clock.steady(now), now);
         self.lose_memory();
     }
 
     fn lose_memory(&mut self) {
         self.transfers.clear();
         self.standby = StandbyMemory::default();
+        self.floating.lose_memory();
         (self.session, self.connected_since, self.is_confirmed) = (None, None, false);
     }
 
@@ -162,8 +171,9 @@ impl NodeMachine {
             process.end = process.end.or(process.natural_end().filter(|(at, _)| *at <= now));
         }
         if self.is_slow() {
-            (self.last_slow, self.last_event) = (now, now);
+            self.slow_until = self.slow_until.max(now + self.latency.max(self.peer_latency));
         }
+        self.last_event = self.last_event.max(self.slow_until.min(now));
         if self.daemon != Daemon::Running {
             return;
         }

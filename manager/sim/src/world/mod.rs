@@ -6,6 +6,7 @@ mod clients;
 mod clock;
 mod container;
 mod disk;
+mod floating;
 mod machine;
 mod moves;
 mod process;
@@ -13,6 +14,7 @@ mod routers;
 mod session;
 mod standby;
 mod steps;
+mod tunnel;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,11 +24,15 @@ use skep_proto::v1::Service;
 
 use clients::Clients;
 pub(crate) use disk::Content;
-pub(crate) use machine::{Daemon, NodeMachine};
+use floating::Takeover;
+use machine::Daemon;
+pub(crate) use machine::NodeMachine;
 pub(crate) use process::{End, SlotId, TaskProcess, Workload, reserved_memory};
 pub(crate) use routers::DRAIN_TIMEOUT;
 use routers::Routers;
 pub use steps::ImageFault;
+use tunnel::Underlay;
+pub(crate) use tunnel::carrier;
 
 use crate::managers::{Managers, Refusal};
 use crate::script::{MachineEvent, Timing, WorldChange};
@@ -39,11 +45,18 @@ pub(crate) struct World {
     pub(crate) processes: Vec<TaskProcess>,
     pub(crate) clients: Clients,
     pub(crate) routers: Routers,
+    pub(crate) underlay: Underlay,
+    /// Each time that a machine has got the floating IP.
+    pub(crate) takeovers: Vec<Takeover>,
+    last_advance: UnixTime,
 }
 
 impl World {
     /// Does everything that is due.
     pub(crate) fn advance(&mut self, managers: &mut Managers, now: UnixTime) {
+        let since = std::mem::replace(&mut self.last_advance, now);
+        floating::catch_up(&mut self.machines, &mut self.takeovers, since, now);
+        self.underlay.catch_up(&mut self.machines, since, now);
         self.routers.follow(&managers.log, &self.processes, now);
         for machine in self.machines.values_mut() {
             session::receive(machine, managers, self.routers.request_time_at(&machine.name), now);
@@ -72,6 +85,7 @@ impl World {
     pub(crate) fn change(&mut self, change: &WorldChange, now: UnixTime) -> Result<(), Refusal> {
         match change {
             WorldChange::RequestTime(time) => self.routers.request_time = *time,
+            WorldChange::Path(state, from, to) => self.underlay.set(from, to, *state, now),
             WorldChange::Machine(name, timing) => {
                 let machine = self.machines.get_mut(name).ok_or("no such machine")?;
                 match *timing {
@@ -87,6 +101,7 @@ impl World {
 
     /// Ends the faults of all machines and networks. Clocks stay wrong.
     pub(crate) fn repair(&mut self, now: UnixTime) {
+        self.underlay.repair(now);
         for machine in self.machines.values_mut() {
             machine.apply(MachineEvent::Repair, &mut self.processes, now);
             (machine.latency, machine.peer_latency) = (Duration::ZERO, Duration::ZERO);
@@ -100,6 +115,11 @@ impl World {
         if let Some(process) = self.processes.iter_mut().find(is_victim) {
             process.end = Some((now, End::Killed));
         }
+    }
+
+    /// Whether packets pass between the tunnels of two machines, in both directions.
+    pub(crate) fn can_exchange(&self, a: &NodeMachine, b: &NodeMachine, now: UnixTime) -> bool {
+        self.underlay.delivers(a, b, &self.machines, now) && self.underlay.delivers(b, a, &self.machines, now)
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = &TaskProcess> {

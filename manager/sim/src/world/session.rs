@@ -18,7 +18,7 @@ use skep_state::State;
 
 use super::container::TaskRunner;
 use super::routers::Routers;
-use super::{NodeMachine, TaskProcess, Workload, moves};
+use super::{NodeMachine, TaskProcess, Workload, floating, moves, tunnel};
 use crate::managers::{Managers, Proposer};
 
 #[derive(Default)]
@@ -118,6 +118,7 @@ fn apply_assignments(machine: &mut NodeMachine, now: UnixTime) {
         }
     }
     moves::apply_orders(machine);
+    tunnel::configure(machine);
 }
 
 fn assign(machine: &mut NodeMachine, assignment: &TaskAssignment, now: UnixTime) {
@@ -201,6 +202,8 @@ fn facts(machine: &mut NodeMachine, processes: &[TaskProcess], routers: &Routers
         standby: super::standby::facts(machine, now),
         faults: faults.map(|kind| NodeFault { since_ns: 0, kind: Some(kind) }).collect(),
         busy_task_ids: machine.balancer.busy_tasks(now).filter(runs).cloned().collect(),
+        floating: floating::report(machine),
+        blocked_node_ids: machine.tunnel.blocked_nodes(),
         images: answer_image_requests(machine, now),
         ..NodeFacts::default()
     }
