@@ -94,6 +94,8 @@ fn the_process_of_the_tunnel_is_replaced_when_it_is_killed_frozen_or_outdated() 
 fn a_slow_path_is_not_taken_for_a_broken_one() -> Result<()> {
     const ROUND_TRIP: Duration = Duration::from_millis(1200);
     let cluster = Cluster::up("slow", 2, 1)?;
+    // TCP needs several round trips to adapt to the sudden delay, which can take longer than three usual heartbeats.
+    skep(&cluster, "n1", "swarm update --dispatcher-heartbeat 5s")?;
     let link = SlowLink::between(&cluster.lab, ["n1", "n2"], ROUND_TRIP)?;
     // Longer than the probes need to find a blocked path.
     let create = "skep service create --name web --mode global --update-monitor 10s -p 8080:80 whoami";
