@@ -1,5 +1,6 @@
 //! What the `docker` command and other clients observe of the updates of a service.
 
+mod events;
 mod long;
 mod observation;
 mod scenario;

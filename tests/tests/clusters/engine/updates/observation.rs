@@ -1,19 +1,21 @@
 //! Runs `docker service` commands with an engine, and reads what its API says afterwards.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
 use regex_lite::Regex;
 use serde_json::{Value, json};
 use skep_tests::{DEADLINE, request};
 
+use super::events::UpdateEvents;
 use crate::engine::compatibility;
 
-/// The command of the tasks. It fails at once if the variable `FAIL` is set.
-const SCRIPT: &str = r#"trap "exit 0" TERM; [ -z "$FAIL" ] || exit 1; sleep 1000 & wait"#;
+/// The command of the tasks. It fails if the variable `FAIL` is set, but not at once: with start-first, Docker then
+/// misses the failure, or reports a second result.
+const SCRIPT: &str = r#"trap "exit 0" TERM; [ -z "$FAIL" ] || { sleep 2; exit 1; }; sleep 1000 & wait"#;
 /// Short periods, so that a step takes a few seconds.
 const TIMING: &str = "--update-monitor 2s --rollback-monitor 2s --restart-delay 1s";
 /// The states of tasks that have ended. Each engine removes these tasks at its own pace.
@@ -75,8 +77,7 @@ impl SpecSummary {
 pub(super) struct ObservedService {
     socket: PathBuf,
     name: String,
-    /// The events up to this Unix time were observed.
-    observed_until: String,
+    events: UpdateEvents,
 }
 
 impl ObservedService {
@@ -85,7 +86,7 @@ impl ObservedService {
         let create = format!("docker service create -q --no-resolve-image --name {name} {TIMING} {options}");
         let (output, code) = compatibility::run(socket, &format!("{create} busybox sh -c '{SCRIPT}'"))?;
         ensure!(code == Some(0), "{create}: {output}");
-        Ok(Self { socket: socket.to_owned(), name: name.to_owned(), observed_until: now()? })
+        Ok(Self { socket: socket.to_owned(), name: name.to_owned(), events: UpdateEvents::follow(socket, name)? })
     }
 
     /// Runs `docker service COMMAND NAME`. Returns whether it succeeded.
@@ -97,14 +98,14 @@ impl ObservedService {
 
     pub(super) fn observe(&mut self) -> Result<Observation> {
         // Read before the requests, which could give the engine time to catch up.
-        let until = now()?;
+        let until = SystemTime::now();
         let service = self.inspect()?;
         Ok(Observation {
             status: UpdateStatus::read(&service["UpdateStatus"])?,
             spec: SpecSummary::read(&service["Spec"]),
             previous_spec: SpecSummary::read(&service["PreviousSpec"]),
             tasks: self.tasks()?,
-            events: self.take_events(until)?,
+            events: self.events.take(until)?,
         })
     }
 
@@ -130,16 +131,6 @@ impl ObservedService {
         Ok(tasks)
     }
 
-    fn take_events(&mut self, until: String) -> Result<Vec<String>> {
-        let filters = format!("-f type=service -f event=update -f service={}", self.name);
-        let period = format!("--since {} --until {until}", self.observed_until);
-        let command = format!("docker events {period} {filters} --format '{{{{json .Actor.Attributes}}}}'");
-        let (output, code) = compatibility::run(&self.socket, &command)?;
-        ensure!(code == Some(0), "{command}: {output}");
-        self.observed_until = until;
-        output.lines().map(attributes).collect()
-    }
-
     fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
         let (status, answer) = request(UnixStream::connect(&self.socket)?, method, path, body, DEADLINE)?;
         ensure!(status == 200, "{method} {path} returned {status}: {answer}");
@@ -147,23 +138,6 @@ impl ObservedService {
     }
 }
 
-/// The attributes of an event as sorted `KEY=VALUE` words, without the name of the service.
-fn attributes(json: &str) -> Result<String> {
-    let mut attributes: BTreeMap<String, String> = serde_json::from_str(json)?;
-    attributes.remove("name");
-    // Unlike Docker, Skep names the former state when a new specification clears `UpdateStatus`.
-    if !attributes.contains_key("updatestate.new") {
-        attributes.remove("updatestate.old");
-    }
-    Ok(attributes.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" "))
-}
-
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
-}
-
-/// The current time, as `docker events` takes it.
-fn now() -> Result<String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
-    Ok(format!("{}.{:09}", now.as_secs(), now.subsec_nanos()))
 }

@@ -22,7 +22,7 @@ pub(super) enum Step {
     Detached,
     /// An update whose tasks fail, with this failure action.
     Break(FailureAction),
-    /// An update that ends the failures. It is a new version: with start-first, Skep still runs the tasks of the last
+    /// An update that ends the failures. It is a new version: with start-first, Skep may still run the tasks of the last
     /// working one, and would have nothing to replace.
     Repair,
 }
@@ -51,9 +51,18 @@ impl Step {
             }
             Self::Repair => format!("--env-rm FAIL --env-add STEP={number}"),
         };
-        // A detached update must still run when the next one begins, also on a busy machine.
-        let monitor = if self == Self::Detached { "5m" } else { "2s" };
-        format!("update --quiet --no-resolve-image --update-monitor {monitor} {options}")
+        format!("update --quiet --no-resolve-image --update-monitor {} {options}", self.monitoring_period())
+    }
+
+    /// Short, unless a busy machine could change the outcome.
+    fn monitoring_period(self) -> &'static str {
+        match self {
+            // It must still run when the next step begins.
+            Self::Detached => "5m",
+            // Docker ignores a failure that it learns of after this period.
+            Self::Break(_) => "15s",
+            _ => "2s",
+        }
     }
 }
 
