@@ -1,8 +1,26 @@
 //! Limits how many slots of a service are replaced at a time, for all causes together.
 //!
-//! A slot takes a share when its task gets a successor, and also when it loses its task. It returns the share when its
-//! new task is *accepted*. The first task with a new specification is accepted when it is verified, so that a bad
-//! version reaches no further slot. The others are accepted as soon as they serve.
+//! The limit is the `parallelism` of the update or rollback. It is 1 while a service with automatic updates has no
+//! verified task. Each slot has one [`Phase`], which says what it takes from the budget:
+//!
+//! | phase | the slot | counts as |
+//! |---|---|---|
+//! | `Idle` | serves, and is not being replaced; or its task ended for good | nothing |
+//! | `Preparing` | serves; its successor gets a node and the image | preparing |
+//! | `Unscheduled` | has a successor that found no node or no address | unscheduled |
+//! | `Verifying` | has a new task that is not [accepted](SlotBudget::accepts) yet | verifying |
+//! | `Decided` | has a new task that was accepted, or has failed | verifying, until the update's `delay` has passed |
+//! | `Down` | does not serve, and is expected to do so again | down, for five minutes at most |
+//! | `Abandoned` | has a task without a node, on a lost or unresponsive node, or in a crash loop | nothing |
+//!
+//! [`step`](super::step) asks the budget before it acts:
+//!
+//! | action | allowed while |
+//! |---|---|
+//! | create a successor for a task that serves | preparing + verifying < limit + unscheduled |
+//! | start a new task (start-first, or the old one does not serve) | verifying < limit |
+//! | stop a task that serves (stop-first) | verifying + down < limit |
+//! | the same, in a start-first service without room | verifying + down = 0 |
 
 use std::time::Duration;
 
@@ -19,167 +37,146 @@ use super::restart;
 /// How long other slots wait for a task that is neither being verified nor ready. A drain must not wait for ever.
 const DOWN_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// What a slot takes from the budget.
+/// Where a slot is in the replacement of its task. The module's table describes the variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Share {
-    None,
-    /// Its task serves, and the successor has no node. That holds up no other slot.
-    Blocked,
-    /// Its task serves, and the successor is prepared, but not started.
+enum Phase {
+    Idle,
     Preparing,
-    /// Its new task is not accepted yet.
+    Unscheduled,
     Verifying,
-    /// It does not serve, and is expected to do so again.
-    Down,
+    Decided { at: UnixTime },
+    /// `until` is `None` between two tasks.
+    Down { until: Option<UnixTime> },
+    Abandoned,
 }
 
-/// The shares of all slots of a service.
+/// The limit of a service, and the number of its slots that count against it.
 #[derive(Debug, Default)]
 pub(super) struct SlotBudget {
     limit: u64,
-    blocked: u64,
+    unscheduled: u64,
     preparing: u64,
     verifying: u64,
     down: u64,
     /// A task with the current specification is verified.
-    pub(super) is_spec_verified: bool,
+    is_spec_verified: bool,
     /// A rollout has no such task yet, and another one works. So a new task has to be as good as that one.
     pub(super) is_canary_phase: bool,
-    /// When a slot returns its share without a change of its tasks.
+    /// When the budget changes, even if no task does.
     pub(super) next_change: Option<UnixTime>,
 }
 
 impl SlotBudget {
     pub(super) fn of(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Self {
+        let Target { state, service, .. } = *target;
+        let config = rollout::config(service);
         let tasks = || slots.values().flat_map(|slot| [slot.current, slot.successor]).flatten();
-        let config = rollout::config(target.service);
         let is_spec_verified = tasks().any(|task| verification::is_verified(task) && !target.is_outdated(task));
         let is_canary_phase = !is_spec_verified
-            && Rollout::of(target.service) != Rollout::Done
+            && Rollout::of(service) != Rollout::Done
             && config.failure_action() != FailureAction::Continue
-            && tasks().any(|task| is_available(target.state, task) && !task.has_failed_check());
-        let limit = match config.parallelism {
-            _ if is_canary_phase && target.state.settings(target.service).has_automatic_updates => 1,
-            0 => u64::MAX,
-            parallelism => parallelism,
+            && tasks().any(|task| is_available(state, task) && !task.has_failed_check());
+        let limit = if is_canary_phase && state.settings(service).has_automatic_updates {
+            1
+        } else if config.parallelism == 0 {
+            u64::MAX
+        } else {
+            config.parallelism
         };
         let mut budget = Self { limit, is_spec_verified, is_canary_phase, ..Self::default() };
         for slot in slots.values() {
-            match budget.share(target, slot, now) {
-                Share::None => {}
-                Share::Blocked => budget.blocked += 1,
-                Share::Preparing => budget.preparing += 1,
-                Share::Verifying => budget.verifying += 1,
-                Share::Down => budget.down += 1,
-            }
+            let phase = budget.phase_of(target, slot, now);
+            budget.count(target, phase, now);
         }
         budget
     }
 
-    fn share(&mut self, target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Share {
-        let rollout = Rollout::of(target.service);
-        // A failed slot returns its share, because the failure ratio decides whether the rollout continues. It takes a
-        // share again while a drain or restart gives it another task of the old version.
-        let starts_old_version = slot.successor.or(slot.current).is_some_and(|task| {
-            task.spec_version != target.service.spec_version && (task.is_prepared() || !task.is_ready())
-        });
-        if let Some((_, at)) = failure(target, slot, now).filter(|_| rollout != Rollout::Done && !starts_old_version) {
-            return self.after_delay(target, at, now);
-        }
-        let is_new = |task: &Task| rollout.is_active() && !target.is_outdated(task);
-        if let Some(Verification::Starting(Some(deadline))) =
-            slot.successor.or(slot.current).map(|task| verification::of(task, now))
-        {
-            self.changes_at(deadline);
-        }
-        if let Some(until) = slot
-            .successor
-            .or(slot.current)
-            .and_then(|task| verification::silence_deadline(target.state, target.service, task))
-        {
-            if until <= now {
-                return Share::None;
+    fn count(&mut self, target: &Target<'_>, phase: Phase, now: UnixTime) {
+        match phase {
+            Phase::Idle | Phase::Abandoned => {}
+            Phase::Preparing => self.preparing += 1,
+            Phase::Unscheduled => self.unscheduled += 1,
+            Phase::Verifying => self.verifying += 1,
+            Phase::Decided { at } => {
+                let is_of_this_rollout = at >= target.service.update_status().started_at();
+                let delay_end = at + rollout::config(target.service).delay();
+                if is_of_this_rollout && now < delay_end {
+                    self.verifying += 1;
+                    self.changes_at(delay_end);
+                }
             }
-            self.changes_at(until);
-        }
-        match (slot.current, slot.successor) {
-            (Some(old), Some(new)) if new.is_blocked() && old.occupies_node() && self.is_expected(target, old, now) => {
-                Share::Down
+            Phase::Down { until } => {
+                self.down += 1;
+                if let Some(until) = until {
+                    self.changes_at(until);
+                }
             }
-            (_, Some(new)) if new.is_blocked() => Share::Blocked,
-            (Some(old), Some(new)) if verification::is_in_crash_loop(new) && is_available(target.state, old) => {
-                Share::None
-            }
-            (Some(old), Some(new)) if new.is_prepared() && is_available(target.state, old) => Share::Preparing,
-            (_, Some(_)) => Share::Verifying,
-            // A task that waits for a move starts soon, so it keeps its share.
-            (Some(task), None) if task.is_blocked() && task.wait() != Wait::Move => Share::None,
-            (Some(task), None) if is_lost(target.state, task) => Share::None,
-            (Some(task), None) if is_new(task) && self.accepts(task) => {
-                self.after_delay(target, task.serving_since(), now)
-            }
-            (Some(task), None) if is_new(task) => Share::Verifying,
-            (Some(task), None) if self.is_expected(target, task, now) => Share::Down,
-            (Some(_), None) => Share::None,
-            (None, None) if slot.state == SlotState::Done => Share::None,
-            (None, None) if slot.last().map_or(rollout.is_active(), is_new) => Share::Verifying,
-            (None, None) => Share::Down,
         }
-    }
-
-    /// Whether other slots wait until this task is ready.
-    fn is_expected(&mut self, target: &Target<'_>, task: &Task, now: UnixTime) -> bool {
-        // A task that has replaced a working one is awaited, even if earlier successors have failed.
-        let takes_over = task.replaces().worked && task.replaces().cause() != ReplacementCause::Restart;
-        !(task.is_ready() || (verification::is_in_crash_loop(task) && !takes_over) || is_lost(target.state, task))
-            && self.until(task.meta().created_at() + DOWN_TIMEOUT, Share::Down, now) == Share::Down
-    }
-
-    /// The share of a slot whose verification ended at `since`.
-    fn after_delay(&mut self, target: &Target<'_>, since: UnixTime, now: UnixTime) -> Share {
-        match since < target.service.update_status().started_at() {
-            true => Share::None,
-            false => self.until(since + rollout::config(target.service).delay(), Share::Verifying, now),
-        }
-    }
-
-    /// A share that is returned at a known time.
-    fn until(&mut self, end: UnixTime, share: Share, now: UnixTime) -> Share {
-        if end <= now {
-            return Share::None;
-        }
-        self.changes_at(end);
-        share
     }
 
     fn changes_at(&mut self, at: UnixTime) {
         self.next_change = Some(self.next_change.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Whether a task with the current specification has shown enough.
+    fn phase_of(&mut self, target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Phase {
+        if let Some(at) = failed_in_rollout(target, slot, now) {
+            return Phase::Decided { at };
+        }
+        let Some(current) = slot.current else { return phase_without_task(target, slot) };
+        let newest = slot.successor.unwrap_or(current);
+        if let Verification::Starting(Some(deadline)) = verification::of(newest, now) {
+            self.changes_at(deadline);
+        }
+        if let Some(deadline) = verification::silence_deadline(target.state, target.service, newest) {
+            if deadline <= now {
+                return Phase::Abandoned;
+            }
+            self.changes_at(deadline);
+        }
+        match slot.successor {
+            Some(successor) => phase_with_successor(target, current, successor, now),
+            None => self.phase_with_one_task(target, current, now),
+        }
+    }
+
+    fn phase_with_one_task(&self, target: &Target<'_>, task: &Task, now: UnixTime) -> Phase {
+        // A task that waits for a move starts soon.
+        let has_no_node = task.is_blocked() && task.wait() != Wait::Move;
+        if has_no_node || is_lost(target.state, task) {
+            Phase::Abandoned
+        } else if is_of_active_rollout(target, task) {
+            if self.accepts(task) { Phase::Decided { at: task.serving_since() } } else { Phase::Verifying }
+        } else if task.is_ready() {
+            Phase::Idle
+        } else {
+            phase_if_awaited(target, task, now).unwrap_or(Phase::Abandoned)
+        }
+    }
+
+    /// Whether a task with the current specification has shown enough. The first one is accepted when it is verified,
+    /// so that a bad version reaches no further slot. The others are accepted as soon as they serve.
     pub(super) fn accepts(&self, task: &Task) -> bool {
         self.is_spec_verified && verification::serves(task)
     }
 
-    /// Takes a share for the successor of a task that serves. Each blocked successor allows another one, so that few
+    /// Counts a slot as preparing, if the limit allows that. Each unscheduled successor allows another one, so that few
     /// rounds show which slots can be replaced.
-    pub(super) fn prepare(&mut self) -> bool {
-        let is_free = self.verifying + self.preparing < self.limit.saturating_add(self.blocked);
-        self.preparing += u64::from(is_free);
-        is_free
+    pub(super) fn try_prepare(&mut self) -> bool {
+        let is_allowed = self.preparing + self.verifying < self.limit.saturating_add(self.unscheduled);
+        self.preparing += u64::from(is_allowed);
+        is_allowed
     }
 
-    /// Takes a share for the verification of a new task. With the order stop-first, a task that serves makes way for
-    /// it.
-    pub(super) fn start_verifying(&mut self, order: ReplacementOrder) -> bool {
-        let is_free = match order {
+    /// Counts a slot as verifying, if the limit allows a replacement in this order.
+    pub(super) fn try_replace(&mut self, order: ReplacementOrder) -> bool {
+        let is_allowed = match order {
             ReplacementOrder::StartFirst => self.verifying < self.limit,
             ReplacementOrder::StopFirst => self.verifying + self.down < self.limit,
             // The user has asked that no replica is missing.
             ReplacementOrder::Either => self.all_slots_available(),
         };
-        self.verifying += u64::from(is_free);
-        is_free
+        self.verifying += u64::from(is_allowed);
+        is_allowed
     }
 
     /// Whether each slot serves that is expected to.
@@ -187,10 +184,65 @@ impl SlotBudget {
         self.verifying + self.down == 0
     }
 
-    /// Whether no replacement is under way that could leave room behind.
-    pub(super) fn is_idle(&self) -> bool {
-        self.verifying + self.preparing == 0
+    /// Whether a replacement is under way, which could leave room behind.
+    pub(super) fn has_replacement_in_progress(&self) -> bool {
+        self.verifying + self.preparing > 0
     }
+}
+
+fn phase_without_task(target: &Target<'_>, slot: &Slot<'_>) -> Phase {
+    let gets_new_version = match slot.last() {
+        Some(last) => is_of_active_rollout(target, last),
+        None => Rollout::of(target.service).is_active(),
+    };
+    if slot.state == SlotState::Done {
+        Phase::Idle
+    } else if gets_new_version {
+        Phase::Verifying
+    } else {
+        Phase::Down { until: None }
+    }
+}
+
+fn phase_with_successor(target: &Target<'_>, old: &Task, new: &Task, now: UnixTime) -> Phase {
+    if new.is_blocked() {
+        let awaits_old = phase_if_awaited(target, old, now).filter(|_| old.occupies_node());
+        return awaits_old.unwrap_or(Phase::Unscheduled);
+    }
+    if !is_available(target.state, old) {
+        Phase::Verifying
+    } else if verification::is_in_crash_loop(new) {
+        Phase::Abandoned
+    } else if new.is_prepared() {
+        Phase::Preparing
+    } else {
+        Phase::Verifying
+    }
+}
+
+/// [`Phase::Down`], if other slots have to wait until this task is ready.
+fn phase_if_awaited(target: &Target<'_>, task: &Task, now: UnixTime) -> Option<Phase> {
+    // A task that has replaced a working one is awaited, even if earlier successors have failed.
+    let replaces_working_task = task.replaces().worked && task.replaces().cause() != ReplacementCause::Restart;
+    let is_hopeless = is_lost(target.state, task) || (verification::is_in_crash_loop(task) && !replaces_working_task);
+    let until = task.meta().created_at() + DOWN_TIMEOUT;
+    (!task.is_ready() && !is_hopeless && now < until).then_some(Phase::Down { until: Some(until) })
+}
+
+fn is_of_active_rollout(target: &Target<'_>, task: &Task) -> bool {
+    Rollout::of(target.service).is_active() && !target.is_outdated(task)
+}
+
+/// When the slot failed in an unfinished rollout. It then holds up no other slot, because the failure ratio decides
+/// whether the rollout continues. But it does while a drain or a restart gives it another task of the old version.
+fn failed_in_rollout(target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Option<UnixTime> {
+    let starts_old_version = slot.successor.or(slot.current).is_some_and(|task| {
+        task.spec_version != target.service.spec_version && (task.is_prepared() || !task.is_ready())
+    });
+    if Rollout::of(target.service) == Rollout::Done || starts_old_version {
+        return None;
+    }
+    failure(target, slot, now).map(|(_, at)| at)
 }
 
 /// If a task of the slot has failed in the current rollout: its newest task with that specification, and the time.

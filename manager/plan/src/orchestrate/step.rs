@@ -1,5 +1,32 @@
 //! The one way to replace a task. The successor is created first, and is the reservation: a task that serves is stopped
 //! only when its successor has a node, its addresses and the image.
+//!
+//! Each round finds the [`Stage`] of a slot, and takes the first step that applies. Otherwise the slot waits. An
+//! *intent* is a reason to replace the old task: an update, an eviction or rebalancing ([`Intent`]). Steps marked *
+//! also wait until the [`budget`](super::budget) allows them.
+//!
+//! | stage | if | step |
+//! |---|---|---|
+//! | `NoTask` | the slot is new, or its last task was stopped | create a task |
+//! | | its task ended, and the restart policy allows another | create one, after the restart delay |
+//! | | its task ended for good, and is outdated | create one with the new specification * |
+//! | `Steady` | | none: there is no intent, or the task still waits for its own predecessor |
+//! | `NeedsSuccessor` | a new task of this update has failed in the slot | create another, as the restart policy says |
+//! | | the old task has a node | create a prepared successor * |
+//! | | it is a stale restart, and no node suits it | exchange it for a new task |
+//! | | it is a stale restart in its delay | exchange it for a new task * |
+//! | | it is another task that no node suits | create a prepared successor * |
+//! | `SuccessorObsolete` | the specification, the intent or the order has changed | withdraw the successor |
+//! | `SuccessorUnscheduled` | the order has changed to stop-first | create another successor |
+//! | | the old task is evicted, and its service is not start-first | stop the old task * |
+//! | | start-first, but it [may stop first](may_stop_first) | create a successor that may use the old task's room |
+//! | `SuccessorPrepared` | it needs that room, and no other replica serves | withdraw the successor |
+//! | | its node has the image, and the order is start-first | start the successor * |
+//! | | its node has the image, and the order is stop-first | stop the old task * |
+//! | `SuccessorStarted` | it is [accepted](SlotBudget::accepts); without an update: it serves | stop the old task |
+//!
+//! After a stop, [`settle`](super::settle) starts a prepared successor once the old task has ended. It also withdraws a
+//! successor that fails, so that the slot needs a successor again.
 
 use skep_domain::allocate::host_ports;
 use skep_domain::nodes::{is_silent, node_state};
@@ -35,73 +62,98 @@ pub(super) enum SlotStep<'a> {
     Withdraw(&'a Task, &'static str),
 }
 
-/// Decides the next step of a slot.
-pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget, now: UnixTime) -> SlotStep<'a> {
-    let Some(old) = slot.current else { return fill(target, slot, budget) };
-    let is_paused = Rollout::of(target.service) == Rollout::Paused;
-    match (slot.successor, Intent::of(target, old)) {
-        (Some(new), _) if new.replaces().cause() == ReplacementCause::Update && target.is_outdated(new) => {
-            SlotStep::Withdraw(new, OUTDATED)
-        }
-        // A paused rollout waits for the user, and must not keep the slot from other replacements.
-        (Some(new), Some(_))
-            if new.replaces().cause() == ReplacementCause::Update && is_paused && !budget.accepts(new) =>
-        {
-            SlotStep::Withdraw(new, "the old task must move to another node")
-        }
-        (Some(new), _) if !new.is_prepared() => {
-            let is_known = new.replaces().cause() != ReplacementCause::Update;
-            match budget.accepts(new) || (is_known && verification::serves(new)) {
-                true => SlotStep::Stop(old, "the new task is ready"),
-                false => SlotStep::Wait,
-            }
-        }
-        (Some(new), intent) => match intent.filter(|intent| intent.cause == new.replaces().cause()) {
-            None => SlotStep::Withdraw(new, "the old task is kept"),
-            Some(intent)
-                if (intent.order, new.replaces().order())
-                    == (ReplacementOrder::StartFirst, ReplacementOrder::StopFirst) =>
-            {
-                SlotStep::Withdraw(new, "the update order changed to start-first")
-            }
-            Some(intent) if new.is_blocked() => without_room(target, old, new, intent, budget),
-            Some(_) => hand_over(target, old, new, budget),
-        },
-        (None, Some(intent)) if !old.is_prepared() => begin(target, slot, old, intent, budget, now),
-        (None, _) => SlotStep::Wait,
+impl SlotStep<'_> {
+    fn only_if(self, is_allowed: bool) -> Self {
+        if is_allowed { self } else { Self::Wait }
     }
 }
 
-/// The step of a slot without a task in service.
+/// How far the replacement of a slot's task is. The module's table describes the variants.
+#[derive(Debug, Clone, Copy)]
+enum Stage<'a> {
+    NoTask,
+    Steady,
+    NeedsSuccessor { old: &'a Task, intent: Intent },
+    SuccessorObsolete { new: &'a Task, reason: &'static str },
+    SuccessorUnscheduled { old: &'a Task, new: &'a Task, intent: Intent },
+    SuccessorPrepared { old: &'a Task, new: &'a Task },
+    SuccessorStarted { old: &'a Task, new: &'a Task },
+}
+
+/// Decides the next step of a slot.
+pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget, now: UnixTime) -> SlotStep<'a> {
+    match stage(target, slot, budget) {
+        Stage::NoTask => fill(target, slot, budget),
+        Stage::Steady => SlotStep::Wait,
+        Stage::NeedsSuccessor { old, intent } => create_successor(target, slot, old, intent, budget, now),
+        Stage::SuccessorObsolete { new, reason } => SlotStep::Withdraw(new, reason),
+        Stage::SuccessorUnscheduled { old, new, intent } => make_room(target, old, new, intent, budget),
+        Stage::SuccessorPrepared { old, new } => hand_over(target, old, new, budget),
+        Stage::SuccessorStarted { old, new } => {
+            let has_known_spec = new.replaces().cause() != ReplacementCause::Update;
+            let is_good = budget.accepts(new) || (has_known_spec && verification::serves(new));
+            SlotStep::Stop(old, "the new task is ready").only_if(is_good)
+        }
+    }
+}
+
+fn stage<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &SlotBudget) -> Stage<'a> {
+    let Some(old) = slot.current else { return Stage::NoTask };
+    let intent = Intent::of(target, old);
+    let Some(new) = slot.successor else {
+        return match intent.filter(|_| !old.is_prepared()) {
+            Some(intent) => Stage::NeedsSuccessor { old, intent },
+            None => Stage::Steady,
+        };
+    };
+    let obsolete = |reason| Stage::SuccessorObsolete { new, reason };
+    if new.replaces().cause() == ReplacementCause::Update {
+        if target.is_outdated(new) {
+            return obsolete(OUTDATED);
+        }
+        // A paused rollout waits for the user, and must not keep the slot from other replacements.
+        if Rollout::of(target.service) == Rollout::Paused && intent.is_some() && !budget.accepts(new) {
+            return obsolete("the old task must move to another node");
+        }
+    }
+    if !new.is_prepared() {
+        return Stage::SuccessorStarted { old, new };
+    }
+    let Some(intent) = intent.filter(|intent| intent.cause == new.replaces().cause()) else {
+        return obsolete("the old task is kept");
+    };
+    if new.replaces().order() == ReplacementOrder::StopFirst && intent.order == ReplacementOrder::StartFirst {
+        obsolete("the update order changed to start-first")
+    } else if new.is_blocked() {
+        Stage::SuccessorUnscheduled { old, new, intent }
+    } else {
+        Stage::SuccessorPrepared { old, new }
+    }
+}
+
+/// The step in [`Stage::NoTask`].
 fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget) -> SlotStep<'a> {
     let last = slot.last();
     let like = last.filter(|last| keeps_spec(target, last));
     match slot.state {
         SlotState::Empty => SlotStep::Create(NewTask { like, ..NewTask::default() }),
         SlotState::Restart { not_before } => {
-            let is_same = like.is_some() || !last.is_some_and(|last| target.is_outdated(last));
-            SlotStep::Create(NewTask { like, not_before: is_same.then_some(not_before), intent: None })
+            // Another specification may be the cure, so it starts at once.
+            let gets_other_spec = like.is_none() && last.is_some_and(|last| target.is_outdated(last));
+            SlotStep::Create(NewTask { like, not_before: (!gets_other_spec).then_some(not_before), intent: None })
         }
-        SlotState::Done => match last.and_then(|last| Intent::of(target, last)) {
-            intent @ Some(Intent { cause: ReplacementCause::Update, .. })
-                if budget.start_verifying(ReplacementOrder::StartFirst) =>
-            {
-                SlotStep::Create(NewTask { intent, ..NewTask::default() })
-            }
-            _ => SlotStep::Wait,
-        },
+        SlotState::Done => {
+            let intent = last.and_then(|last| Intent::of(target, last));
+            let is_outdated = intent.is_some_and(|intent| intent.cause == ReplacementCause::Update);
+            SlotStep::Create(NewTask { intent, ..NewTask::default() })
+                .only_if(is_outdated && budget.try_replace(ReplacementOrder::StartFirst))
+        }
         SlotState::Live | SlotState::Stopping => SlotStep::Wait,
     }
 }
 
-/// The successor that an intent asks for.
-fn successor<'a>(target: &Target<'_>, old: &'a Task, intent: Intent) -> NewTask<'a> {
-    let like = Some(old).filter(|old| intent.cause != ReplacementCause::Update && keeps_spec(target, old));
-    NewTask { intent: Some(intent), like, not_before: None }
-}
-
-/// Gives a task a successor when it is the turn of its slot.
-fn begin<'a>(
+/// The step in [`Stage::NeedsSuccessor`].
+fn create_successor<'a>(
     target: &Target<'_>,
     slot: &Slot<'a>,
     old: &'a Task,
@@ -109,65 +161,69 @@ fn begin<'a>(
     budget: &mut SlotBudget,
     now: UnixTime,
 ) -> SlotStep<'a> {
-    let (service, is_update) = (target.service, intent.cause == ReplacementCause::Update);
-    let (policy, mut new) = (service.spec().task().restart(), successor(target, old, intent));
-    if let Some((failed, _)) = failure(target, slot, now).filter(|_| is_update) {
+    let policy = target.service.spec().task().restart();
+    let mut new = successor(target, old, intent);
+    if intent.cause != ReplacementCause::Update {
+        let failed_attempt = slot.tasks.last().filter(|task| task.observed().is_terminal() && task.deregistered_version == 0);
+        new.not_before = failed_attempt.map(|failed| now + restart::delay_with_back_off(policy, failed));
+    } else if let Some((failed, _)) = failure(target, slot, now) {
         // The slot has had its turn, and the rollout tolerates the failure.
-        let delay = restart::delay_if_allowed(policy, failed);
-        return delay
-            .map_or(SlotStep::Wait, |delay| SlotStep::Create(NewTask { not_before: Some(now + delay), ..new }));
+        let Some(delay) = restart::delay_if_allowed(policy, failed) else { return SlotStep::Wait };
+        return SlotStep::Create(NewTask { not_before: Some(now + delay), ..new });
     }
-    let failed =
-        slot.tasks.last().filter(|task| !is_update && task.observed().is_terminal() && task.deregistered_version == 0);
-    new.not_before = failed.map(|failed| now + restart::delay_with_back_off(policy, failed));
-    // A restart from before the change, or of a version that does not work, is no better than a new task.
-    let is_stale_restart = Rollout::of(service) == Rollout::Running
-        && (old.meta().created_ns <= service.revision_ns || (old.history.is_some() && !old.replaces().worked));
-    match old.occupies_node() {
-        true if is_available(target.state, old) => {
-            if budget.prepare() {
-                SlotStep::Create(new)
-            } else {
-                SlotStep::Wait
-            }
-        }
-        false if is_stale_restart && old.is_blocked() => SlotStep::Exchange(old, new),
+    if is_available(target.state, old) {
+        return SlotStep::Create(new).only_if(budget.try_prepare());
+    }
+    // The old task does not serve, so the successor takes over as soon as it can.
+    let mut has_turn = || budget.try_replace(ReplacementOrder::StartFirst);
+    if old.occupies_node() {
+        return SlotStep::Create(new).only_if(has_turn());
+    }
+    match (is_stale_restart(target, old), old.is_blocked()) {
+        (true, true) => SlotStep::Exchange(old, new),
+        (true, false) => SlotStep::Exchange(old, new).only_if(has_turn()),
+        (false, true) => SlotStep::Create(new).only_if(has_turn()),
         // It keeps its room during its restart delay, and gets a successor when it has started.
-        false if !is_stale_restart && !old.is_blocked() => SlotStep::Wait,
-        _ if !budget.start_verifying(ReplacementOrder::StartFirst) => SlotStep::Wait,
-        false if is_stale_restart => SlotStep::Exchange(old, new),
-        _ => SlotStep::Create(new),
+        (false, false) => SlotStep::Wait,
     }
 }
 
-/// The step of a slot whose successor has no node or no address.
-fn without_room<'a>(
+/// Whether a task that has not started is no better than a new one: it is from before the change, or restarts a version
+/// that does not work.
+fn is_stale_restart(target: &Target<'_>, task: &Task) -> bool {
+    let is_from_before = task.meta().created_ns <= target.service.revision_ns;
+    let restarts_broken_version = task.history.is_some() && !task.replaces().worked;
+    Rollout::of(target.service) == Rollout::Running && (is_from_before || restarts_broken_version)
+}
+
+/// The successor that an intent asks for.
+fn successor<'a>(target: &Target<'_>, old: &'a Task, intent: Intent) -> NewTask<'a> {
+    let has_same_spec = intent.cause != ReplacementCause::Update && keeps_spec(target, old);
+    NewTask { intent: Some(intent), like: has_same_spec.then_some(old), not_before: None }
+}
+
+/// The step in [`Stage::SuccessorUnscheduled`].
+fn make_room<'a>(
     target: &Target<'_>,
     old: &'a Task,
     new: &Task,
     intent: Intent,
     budget: &mut SlotBudget,
 ) -> SlotStep<'a> {
-    let starts_first = new.replaces().order() == ReplacementOrder::StartFirst;
-    match intent.cause {
-        _ if starts_first && intent.order == ReplacementOrder::StopFirst => {
-            SlotStep::Create(successor(target, old, intent))
-        }
-        // As in Docker, a drain empties its node, unless the service itself asks for start-first.
-        ReplacementCause::Eviction if intent.order == ReplacementOrder::StopFirst || !asks_to_start_first(target) => {
-            if budget.start_verifying(ReplacementOrder::StopFirst) {
-                SlotStep::Stop(old, EVICTED)
-            } else {
-                SlotStep::Wait
-            }
-        }
-        _ if awaits_other_order(target, new) && budget.is_idle() => {
-            match schedule::is_schedulable_soon(target.state, new) {
-                true => SlotStep::Poll,
-                false => SlotStep::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent })),
-            }
-        }
-        _ => SlotStep::Wait,
+    let stops_first = intent.order == ReplacementOrder::StopFirst;
+    if stops_first && new.replaces().order() == ReplacementOrder::StartFirst {
+        return SlotStep::Create(successor(target, old, intent));
+    }
+    // As in Docker, a drain empties its node, unless the service itself asks for start-first.
+    if intent.cause == ReplacementCause::Eviction && (stops_first || !asks_to_start_first(target)) {
+        return SlotStep::Stop(old, EVICTED).only_if(budget.try_replace(ReplacementOrder::StopFirst));
+    }
+    if !awaits_other_order(target, new) || budget.has_replacement_in_progress() {
+        SlotStep::Wait
+    } else if schedule::is_schedulable_soon(target.state, new) {
+        SlotStep::Poll
+    } else {
+        SlotStep::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent }))
     }
 }
 
@@ -178,9 +234,10 @@ fn asks_to_start_first(Target { state, service, .. }: &Target<'_>) -> bool {
 /// Whether the blocked successor of a start-first task is about to give up that order.
 pub(super) fn awaits_other_order(target: &Target<'_>, new: &Task) -> bool {
     let would_help = match new.replaces().cause() {
+        ReplacementCause::Update => new.is_blocked(),
         // An evicted task can pass on its addresses, but not its node.
         ReplacementCause::Eviction => new.wait() == Wait::Address,
-        cause => cause == ReplacementCause::Update && new.is_blocked(),
+        ReplacementCause::Restart | ReplacementCause::Rebalance => false,
     };
     would_help && new.is_prepared() && new.replaces().order() == ReplacementOrder::StartFirst && may_stop_first(target)
 }
@@ -195,27 +252,30 @@ fn may_stop_first(target: &Target<'_>) -> bool {
         || service.spec().task().placement().max_replicas != 0
 }
 
-/// Lets a prepared successor take over, once its node has the images and the budget allows that.
+/// The step in [`Stage::SuccessorPrepared`].
 fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut SlotBudget) -> SlotStep<'a> {
-    let shares = new.node_id == old.node_id || new.inherits_address();
-    let answers =
+    let old_serves = is_available(target.state, old);
+    let order = effective_order(old, new);
+    if order == ReplacementOrder::Either && old_serves && budget.all_slots_available() && !may_stop_first(target) {
+        return SlotStep::Withdraw(new, "no other replica is available to serve requests");
+    }
+    let is_node_reachable =
         target.state.node_of(new).is_some_and(|node| node_state(&node) == NodeState::Ready && !is_silent(&node));
-    let order = match new.replaces().order() {
-        ReplacementOrder::Either if !shares => ReplacementOrder::StartFirst,
-        ReplacementOrder::Either
-            if budget.all_slots_available() && is_available(target.state, old) && !may_stop_first(target) =>
-        {
-            return SlotStep::Withdraw(new, "no other replica is available to serve requests");
-        }
-        order => order,
-    };
-    // A slot that does not serve has taken its share with its successor.
-    if !new.has_images() || !answers || (is_available(target.state, old) && !budget.start_verifying(order)) {
+    if !new.has_images() || !is_node_reachable {
         return SlotStep::Wait;
     }
-    match (order, new.replaces().cause()) {
+    let step = match (order, new.replaces().cause()) {
         (ReplacementOrder::StartFirst, _) => SlotStep::Release(new),
         (_, ReplacementCause::Update) => SlotStep::Stop(old, OUTDATED),
         _ => SlotStep::Stop(old, EVICTED),
-    }
+    };
+    // A slot that does not serve has counted as verifying since it got its successor.
+    step.only_if(!old_serves || budget.try_replace(order))
+}
+
+/// A successor that may use the room of its predecessor still starts first if it has found other room.
+fn effective_order(old: &Task, new: &Task) -> ReplacementOrder {
+    let order = new.replaces().order();
+    let uses_old_room = new.node_id == old.node_id || new.inherits_address();
+    if order == ReplacementOrder::Either && !uses_old_room { ReplacementOrder::StartFirst } else { order }
 }
