@@ -12,6 +12,9 @@ pub const DISK_CONSUMERS: u32 = 7;
 /// The wire version from which nodes have tunnel addresses, so that the data path can be encrypted.
 pub const TUNNEL_ADDRESSES: u32 = 7;
 
+/// The wire version from which a rollout that waits for nodes has its own state.
+pub const BLOCKED_ROLLOUTS: u32 = 7;
+
 /// The oldest wire version that Skep works with.
 pub const OLDEST_WIRE: u32 = 6;
 

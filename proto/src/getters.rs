@@ -174,9 +174,14 @@ times! {
     Meta { created_at: created_ns, updated_at: updated_ns }
     VolumeMove { started_at: started_ns, stopped_at: stopped_ns, checked_at: checked_ns }
     NodeStatus { since: since_ns }
-    Task { deregistered_at: deregistered_ns, not_before: not_before_ns, serving_since: serving_ns }
+    Task {
+        deregistered_at: deregistered_ns,
+        not_before: not_before_ns,
+        serving_since: serving_ns,
+        health_since: health_ns
+    }
     TaskStatus { at: at_ns }
-    RestartHistory { failed_at: failed_ns, first_short_run_at: first_short_run_ns }
+    RestartHistory { failed_at: failed_ns, first_failure_at: first_failure_ns }
     UpdateStatus { started_at: started_ns }
     RemovedNode { until: until_ns }
     StackDeployment { started_at: started_ns, ended_at: ended_ns }

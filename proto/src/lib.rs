@@ -25,6 +25,7 @@ pub mod secret_templates;
 mod stack;
 pub mod task_state;
 pub mod time;
+mod update_state;
 pub mod volume;
 mod words;
 

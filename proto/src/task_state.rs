@@ -1,6 +1,6 @@
 //! The order of task states.
 
-use crate::v1::{FailedCheck, FailureReason, Task, TaskNetwork, TaskState, Wait};
+use crate::v1::{FailedCheck, FailureReason, HealthState, ReplacementCause, Task, TaskNetwork, TaskState, Wait};
 
 impl TaskState {
     /// Whether the task has ended.
@@ -26,6 +26,18 @@ impl TaskState {
             TaskState::Remove => "remove",
             TaskState::Orphaned => "orphaned",
         }
+    }
+}
+
+impl HealthState {
+    /// Whether the task has shown that its specification works. A later end does not change that.
+    pub fn is_verified(self) -> bool {
+        matches!(self, Self::Verified | Self::Completed | Self::Restarting | Self::FailedLate)
+    }
+
+    /// Whether the task has failed before it was verified.
+    pub fn is_failure(self) -> bool {
+        matches!(self, Self::ImageUnavailable | Self::ChecksFailed | Self::Exited)
     }
 }
 
@@ -77,6 +89,16 @@ impl Task {
         failed && !self.status().lost
     }
 
+    /// Whether the task has ended without an order of the managers. Only then does the restart policy apply.
+    pub fn has_ended_by_itself(&self) -> bool {
+        self.observed().is_terminal() && self.deregistered_version == 0
+    }
+
+    /// Whether the task is prepared, and its node has not got the images yet.
+    pub fn awaits_images(&self) -> bool {
+        self.is_prepared() && self.occupies_node() && !self.has_images()
+    }
+
     /// Whether the task should serve requests: it was neither told to stop nor removed from the balancers.
     pub fn in_service(&self) -> bool {
         self.desired_state() <= TaskState::Running && self.deregistered_version == 0
@@ -87,9 +109,41 @@ impl Task {
         self.in_service() && self.counts_as_running()
     }
 
+    /// See [`HealthState::is_verified`].
+    pub fn is_verified(&self) -> bool {
+        self.health().is_verified()
+    }
+
+    /// Whether the task is compared with one that has worked: its predecessor, or one in another slot.
+    pub fn must_pass_checks(&self) -> bool {
+        self.replaces().must_pass_checks || self.is_canary
+    }
+
+    /// Whether the task does its work now. One that [must pass its checks](Self::must_pass_checks) does not while it
+    /// fails one.
+    pub fn serves(&self) -> bool {
+        self.is_ready() && (self.is_verified() || !self.must_pass_checks() || !self.has_failed_check())
+    }
+
+    /// Whether the task is the next run of a program that exits by design, and nothing keeps it from starting.
+    pub fn is_between_runs(&self) -> bool {
+        self.health() == HealthState::Restarting && self.in_service() && !self.is_blocked()
+    }
+
+    /// Whether the task is the restart of one that has exited with 0 after its verification.
+    pub fn continues_work(&self) -> bool {
+        let replaces = self.replaces();
+        replaces.cause() == ReplacementCause::Restart && replaces.worked && replaces.may_complete
+    }
+
+    /// Whether nothing is left to wait for: the task is verified, and is ready or between two runs.
+    pub fn is_healthy(&self) -> bool {
+        (self.is_verified() && self.is_ready()) || self.is_between_runs()
+    }
+
     /// What the node of a running task says against it: its probes fail after the readiness timeout, or it is paused.
     pub fn reported_failed_check(&self) -> FailedCheck {
-        if self.failed_check.is_some() { self.failed_check() } else { self.status().failed_check().unwrap_or_default() }
+        self.status().failed_check()
     }
 
     /// Why a running task can't be verified, unless that reason has ended.
@@ -111,11 +165,10 @@ impl Task {
 }
 
 impl crate::v1::TaskStatus {
-    /// Converts a report to `Task.failed_check`. Nodes send it as the error of a healthy task.
-    pub fn failed_check(&self) -> Option<FailedCheck> {
-        let has_failed_check = !self.unhealthy && !self.error.is_empty();
-        (self.state() == TaskState::Running)
-            .then(|| if has_failed_check { FailedCheck::of_status(self.http_status) } else { FailedCheck::None })
+    /// The check that a running task fails. Nodes send it as the error of a task that is not unhealthy.
+    pub fn failed_check(&self) -> FailedCheck {
+        let has_failed_check = self.state() == TaskState::Running && !self.unhealthy && !self.error.is_empty();
+        if has_failed_check { FailedCheck::of_status(self.http_status) } else { FailedCheck::None }
     }
 }
 

@@ -18,7 +18,6 @@ use skep_state::State;
 use crate::nodes::{is_lost, is_unreachable};
 use crate::rollout::Rollout;
 use crate::services::listed_services;
-use crate::verification;
 
 /// The length of a period: the interval at which nodes measure.
 pub const PERIOD: Duration = Duration::from_secs(10);
@@ -105,7 +104,7 @@ fn settled_tasks<'a>(state: &'a State, service: &'a Service, replicas: u64) -> O
             // Its predecessor stands for the slot.
             None if task.is_prepared() => {}
             None => unplaced += 1,
-            Some(_) if verification::serves(task) && !is_lost(state, task) => working.push(task.as_ref()),
+            Some(_) if task.serves() && !is_lost(state, task) => working.push(task.as_ref()),
             Some(_) => return None,
         }
     }

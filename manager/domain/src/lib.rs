@@ -9,6 +9,7 @@
 pub mod allocate;
 pub mod autoscaling;
 pub mod constraint;
+pub mod crash_loop;
 pub mod defaults;
 pub mod facts;
 pub mod interrupt;

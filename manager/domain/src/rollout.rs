@@ -1,7 +1,7 @@
 //! The state of a service's rollout: the replacement of its tasks after an update or a rollback.
 //!
-//! It is stored in `Service.update_status`, with the states that clients of Docker's API know. Only this module
-//! translates between the two.
+//! `Service.update_status` stores each state twice, for updates and for rollbacks, as Docker's API does. [`Rollout`] is
+//! the state without that difference. Its transitions are in `manager/plan/src/orchestrate/rollout.rs`.
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Service, ServiceRevision, ServiceSpec, UpdateConfig, UpdateState, UpdateStatus};
@@ -34,7 +34,7 @@ impl Rollout {
     pub fn read(status: &UpdateStatus) -> Self {
         match status.state() {
             UpdateState::Updating | UpdateState::RollbackStarted => Self::Running,
-            UpdateState::Paused | UpdateState::RollbackPaused if status.completed_ns != 0 => Self::Blocked,
+            UpdateState::Blocked | UpdateState::RollbackBlocked => Self::Blocked,
             UpdateState::Paused | UpdateState::RollbackPaused => Self::Paused,
             UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted => Self::Done,
         }
@@ -49,14 +49,15 @@ impl Rollout {
     pub fn status(self, service: &Service, details: &str, now: UnixTime) -> UpdateStatus {
         let (of_update, of_rollback, words) = match self {
             Self::Running => (UpdateState::Updating, UpdateState::RollbackStarted, "in progress"),
-            Self::Blocked | Self::Paused => (UpdateState::Paused, UpdateState::RollbackPaused, "paused"),
+            Self::Blocked => (UpdateState::Blocked, UpdateState::RollbackBlocked, "paused"),
+            Self::Paused => (UpdateState::Paused, UpdateState::RollbackPaused, "paused"),
             Self::Done => (UpdateState::Completed, UpdateState::RollbackCompleted, "completed"),
         };
         let (state, what) = if is_rollback(service) { (of_rollback, "rollback") } else { (of_update, "update") };
         UpdateStatus {
             state: state.into(),
             started_ns: if self == Self::Running { now.as_ns() } else { service.update_status().started_ns },
-            completed_ns: if matches!(self, Self::Blocked | Self::Done) { now.as_ns() } else { 0 },
+            completed_ns: if self == Self::Done { now.as_ns() } else { 0 },
             message: format!("{what} {words}{details}"),
         }
     }
@@ -64,7 +65,10 @@ impl Rollout {
 
 /// Whether an unfinished rollout returns to the previous specification.
 pub fn is_rollback(service: &Service) -> bool {
-    matches!(service.update_status().state(), UpdateState::RollbackStarted | UpdateState::RollbackPaused)
+    matches!(
+        service.update_status().state(),
+        UpdateState::RollbackStarted | UpdateState::RollbackBlocked | UpdateState::RollbackPaused
+    )
 }
 
 /// Whether a rollout of the present specification has begun. It may have ended.

@@ -1,19 +1,20 @@
-//! Decides whether a task is healthy. Rollouts, deployments and clients read this answer.
+//! Finds the transitions of `Task.health` that need the time or the policies of a service, and has all their timeouts.
+//! `manager/state/src/health.rs` has the table of all transitions.
 //!
 //! A task *serves* from the report that it is ready. It is *verified* when it has served for the monitoring period, and
-//! its node has sent a heartbeat after that: a node that has just died reports no failure. The result is stored, so it
-//! outlasts the leader and the task.
+//! its node has sent a heartbeat after that: a node that has just died reports no failure.
 //!
 //! A *failed check* shows that a running task does not do its work: it fails the probes of its node, routers see more
 //! errors there than at the old tasks, or one of its processes is killed for memory. The successor of a healthy task
 //! does not serve while it fails a check, and has failed if that lasts.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    FailedCheck, FailureAction, FailureReason, Node, NodeState, Service, Task, TaskChange, TaskState, TaskStatus,
-    TrafficState,
+    FailedCheck, FailureAction, FailureReason, HealthState, Node, NodeState, RestartCondition, Service, Task,
+    TaskChange, TaskState, TaskStatus, TrafficState,
 };
 use skep_state::State;
 
@@ -30,77 +31,86 @@ const START_TIMEOUT: Duration = Duration::from_mins(2);
 const ERRORS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The error of a task with [`FailedCheck::Memory`].
 pub const MEMORY_KILL: &str = "task: out of memory: one of its processes was killed";
-/// How long a change waits for the reports of a node. A node can stay slow for ever.
+/// How long a rollout waits for the reports of a node. A node can stay slow for ever.
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(15);
-/// So many failures in a row are a crash loop. The first ones may only show that a dependency was not ready.
-pub const CRASH_LOOP: u64 = 3;
 /// For how long the changes of a node may delay a verification. It could change its description for ever.
 const MAX_REPORT_DELAY: Duration = Duration::from_secs(30);
+/// A program that exits with 0 sooner has done no work: it lacks a command, or has put itself into the background.
+pub const MIN_WORK: Duration = Duration::from_secs(1);
 
-/// What a task has shown.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verification {
-    /// Nothing yet. With a deadline, it has failed then.
-    Starting(Option<UnixTime>),
-    /// It is ready, but not for long enough.
-    Serving,
-    /// Its specification is good. A later end does not change that.
-    Verified,
-    /// It has failed at this time, before it was verified.
-    Failed(VerificationFailure, UnixTime),
-    /// It was stopped or lost before it could show anything.
-    Lost,
-}
-
-/// How a task has failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum VerificationFailure {
-    /// Its node has not got the image.
-    Image,
-    /// It runs, and has failed a check for too long.
-    FailedCheck,
-    /// It has ended by itself.
-    Ended,
-}
-
-/// The verification state of a task.
-pub fn of(task: &Task, now: UnixTime) -> Verification {
-    let changed_at = task.meta().updated_at();
-    let until = |deadline: UnixTime, failure| match deadline {
-        deadline if now < deadline => Verification::Starting(Some(deadline)),
-        deadline => Verification::Failed(failure, deadline),
-    };
-    match task.observed() {
-        _ if is_verified(task) => Verification::Verified,
-        _ if task.deregistered_version != 0 => Verification::Lost,
-        _ if task.image_pull_failed => Verification::Failed(VerificationFailure::Image, changed_at),
-        state if task.has_failed() || state == TaskState::Complete => {
-            Verification::Failed(VerificationFailure::Ended, changed_at)
+/// Proposes the results and failure reasons that are due.
+pub fn run(draft: &mut Draft<'_>) {
+    let view = draft.state.clone();
+    for (id, tasks) in view.unverified_tasks() {
+        let Some(service) = view.service(id) else { continue };
+        for task in tasks {
+            if advance(draft, &view, &service, task).is_break() {
+                break;
+            }
         }
-        state if state.is_terminal() => Verification::Lost,
-        _ if serves(task) => Verification::Serving,
-        _ if task.has_failed_check() => until(failed_check_deadline(task, None), VerificationFailure::FailedCheck),
-        state if task.is_prepared() && task.occupies_node() && state < TaskState::Ready => {
-            let placed_at = UnixTime::from_ns(task.replaces().placed_ns).max(task.meta().created_at());
-            until(placed_at + IMAGE_TIMEOUT, VerificationFailure::Image)
-        }
-        _ => Verification::Starting(None),
     }
 }
 
-/// Whether a task is [`Verification::Verified`].
-pub fn is_verified(task: &Task) -> bool {
-    task.verified || (task.counts_as_running() && task.serving_ns == 0)
+/// Breaks if the task is monitored and not due yet. The remaining tasks of its service are due even later.
+fn advance(draft: &mut Draft<'_>, view: &State, service: &Service, task: &Task) -> ControlFlow<()> {
+    let change = TaskChange { id: task.id.clone(), ..TaskChange::default() };
+    if let Some(failure_reason) = next_failure_reason(view, task, draft.now) {
+        draft.change_task(TaskChange { failure_reason: Some(failure_reason.into()), ..change });
+        return ControlFlow::Continue(());
+    }
+    if task.health() == HealthState::Monitoring {
+        let reporting = view.node_of(task).filter(|node| node_state(node) == NodeState::Ready && !is_silent(node));
+        let Some(node) = reporting else { return ControlFlow::Continue(()) };
+        let due = reported_at(draft, &node, task.serving_since(), rollout::config(service).monitor());
+        let heard = draft.inputs.heartbeats.get(node.id()).map(|beat| draft.now - draft.inputs.now.since(beat.at));
+        if heard < Some(due) {
+            draft.wake_at(due.max(draft.now + HEARTBEAT_POLL_INTERVAL));
+            return ControlFlow::Break(());
+        }
+        draft.change_task(TaskChange { verified: true, ..change });
+    } else if has_done_its_work(service, task) {
+        draft.change_task(TaskChange { health: Some(HealthState::Completed.into()), ..change });
+    } else if let Some((deadline, result)) = timeout(task) {
+        if deadline <= draft.now {
+            draft.change_task(TaskChange { health: Some(result.into()), ..change });
+        } else {
+            draft.wake_at(deadline);
+        }
+    }
+    ControlFlow::Continue(())
 }
 
-/// Whether a task does its work now.
-pub fn serves(task: &Task) -> bool {
-    task.is_ready() && !(task.has_failed_check() && must_pass_checks(task) && !task.verified)
+/// When a task fails unless it changes before, and its health then.
+fn timeout(task: &Task) -> Option<(UnixTime, HealthState)> {
+    match task.health() {
+        HealthState::Failing => Some((failed_check_deadline(task, None), HealthState::ChecksFailed)),
+        HealthState::Starting if task.awaits_images() => {
+            let placed_at = UnixTime::from_ns(task.replaces().placed_ns).max(task.meta().created_at());
+            Some((placed_at + IMAGE_TIMEOUT, HealthState::ImageUnavailable))
+        }
+        _ => None,
+    }
 }
 
-/// Whether a task is compared with one that has worked: its predecessor, or one in another slot.
-fn must_pass_checks(task: &Task) -> bool {
-    task.replaces().must_pass_checks || task.is_canary
+/// Whether a task has exited with 0 by design. It must have run for the monitoring period if its predecessors kept
+/// running, because a new version that exits early is usually broken.
+fn has_done_its_work(service: &Service, task: &Task) -> bool {
+    if task.observed() != TaskState::Complete {
+        return false;
+    }
+    let served = if task.serving_ns == 0 { Duration::ZERO } else { task.health_since().since(task.serving_since()) };
+    let was_monitored = task.is_verified() || (task.serving_ns != 0 && served >= rollout::config(service).monitor());
+    if service.spec().task().restart().condition() != RestartCondition::Any {
+        return was_monitored || may_complete(task);
+    }
+    // Its clients get no answer until the restart.
+    let is_server = !service.spec().endpoint().ports.is_empty() || task.http_port.is_some();
+    !is_server && (was_monitored || (may_complete(task) && served >= MIN_WORK))
+}
+
+/// Whether an early exit with 0 may be by design, because the task does not replace a program that keeps running.
+pub fn may_complete(task: &Task) -> bool {
+    task.replaces.as_ref().is_none_or(|replaces| replaces.may_complete)
 }
 
 /// Whether the stop of a task would take a replica away. Unlike [`serves`], this is false if its node is down.
@@ -118,13 +128,12 @@ pub fn failed_check_deadline(task: &Task, timeout: Option<Duration>) -> UnixTime
     let (failed_check, since) = match task.active_failure_reason() {
         Some(failure_reason) => (failure_reason.failed_check(), UnixTime::from_ns(failure_reason.since_ns)),
         None if task.serving_ns != 0 => (task.reported_failed_check(), task.serving_since()),
-        None if task.failed_check_ns != 0 => (task.reported_failed_check(), UnixTime::from_ns(task.failed_check_ns)),
-        None => (task.reported_failed_check(), task.meta().updated_at()),
+        None => (task.reported_failed_check(), task.health_since()),
     };
     match failed_check {
         FailedCheck::Memory => since,
         // Without a predecessor to compare with, its database may only be starting.
-        FailedCheck::Errors if must_pass_checks(task) => since + ERRORS_TIMEOUT,
+        FailedCheck::Errors if task.must_pass_checks() => since + ERRORS_TIMEOUT,
         FailedCheck::Errors | FailedCheck::Unresponsive | FailedCheck::None => since + timeout.unwrap_or(START_TIMEOUT),
     }
 }
@@ -133,25 +142,14 @@ pub fn failed_check_deadline(task: &Task, timeout: Option<Duration>) -> UnixTime
 pub fn traffic_state(task: &Task) -> TrafficState {
     match task.http_port {
         Some(_) if task.reported_failed_check() != FailedCheck::None => TrafficState::LastResort,
-        Some(_) if task.is_canary && !task.verified => TrafficState::Canary,
+        Some(_) if task.is_canary && !task.is_verified() => TrafficState::Canary,
         _ => TrafficState::Regular,
     }
 }
 
-/// How many tasks have failed in the slot before this one. A health check may need longer than a short run to fail.
-pub fn failures_before(task: &Task) -> u64 {
-    let history = task.history();
-    u64::from(history.short_runs).max(if task.replaces().worked { 0 } else { history.restarts })
-}
-
-/// Whether so many tasks have failed before this one that nobody should wait for it.
-pub fn is_in_crash_loop(task: &Task) -> bool {
-    failures_before(task) >= CRASH_LOOP
-}
-
-/// When a change stops waiting for the verification of a task whose node is silent.
+/// When a rollout stops waiting for the verification of a task whose node is silent.
 pub fn silence_deadline(state: &State, service: &Service, task: &Task) -> Option<UnixTime> {
-    let is_awaited = !is_verified(task) && state.node_of(task).is_some_and(|node| is_silent(&node));
+    let is_awaited = !task.is_verified() && state.node_of(task).is_some_and(|node| is_silent(&node));
     is_awaited.then(|| task.meta().updated_at() + rollout::config(service).monitor() + SILENCE_TIMEOUT)
 }
 
@@ -159,7 +157,7 @@ pub fn silence_deadline(state: &State, service: &Service, task: &Task) -> Option
 /// a failed check, and other tasks of its service work. Otherwise it would get requests, and take the place of a task
 /// that answers them.
 pub fn stays_unready(state: &State, task: &Task, reported: &TaskStatus) -> bool {
-    if task.is_ready() || reported.failed_check().unwrap_or_default() == FailedCheck::None {
+    if task.is_ready() || reported.failed_check() == FailedCheck::None {
         return false;
     }
     state.service(task.service_id()).is_some_and(|service| {
@@ -169,42 +167,14 @@ pub fn stays_unready(state: &State, task: &Task, reported: &TaskStatus) -> bool 
     })
 }
 
-/// Marks the tasks that are due as verified. Those of a service are marked in order, so a round reads one task that has
-/// to wait.
-pub fn run(draft: &mut Draft<'_>) {
-    let view = draft.state.clone();
-    for (id, tasks) in view.unverified_tasks() {
-        let Some(service) = view.service(id) else { continue };
-        let monitor = rollout::config(&service).monitor();
-        for task in tasks {
-            if let Some(failure_reason) = next_failure_reason(&view, task, draft.now) {
-                draft.change_task(TaskChange {
-                    id: task.id.clone(),
-                    failure_reason: Some(failure_reason.into()),
-                    ..TaskChange::default()
-                });
-                continue;
-            }
-            let reporting = view.node_of(task).filter(|node| node_state(node) == NodeState::Ready && !is_silent(node));
-            let Some(node) = reporting.filter(|_| serves(task)) else { continue };
-            let due = reported_at(draft, &node, task.serving_since(), monitor);
-            let heard = draft.inputs.heartbeats.get(node.id()).map(|beat| draft.now - draft.inputs.now.since(beat.at));
-            if heard < Some(due) {
-                draft.wake_at(due.max(draft.now + HEARTBEAT_POLL_INTERVAL));
-                break;
-            }
-            draft.change_task(TaskChange { id: task.id.clone(), verified: true, ..TaskChange::default() });
-        }
-    }
-}
-
 /// The failure reason of a task that follows from the facts of nodes. `None`: it stays as it is.
 fn next_failure_reason(state: &State, task: &Task, now: UnixTime) -> Option<FailureReason> {
     // The reports may end only because the old tasks have stopped, or a router has restarted.
-    if task.active_failure_reason().is_some() && failed_check_deadline(task, None) <= now {
+    let is_final = task.active_failure_reason().is_some() && failed_check_deadline(task, None) <= now;
+    if is_final || task.observed() != TaskState::Running {
         return None;
     }
-    let found = must_pass_checks(task).then(|| failed_check_in_facts(state, task)).flatten();
+    let found = task.must_pass_checks().then(|| failed_check_in_facts(state, task)).flatten();
     let next = match (found, task.failure_reason.as_deref()) {
         (Some((failed_check, error)), Some(last)) if last.failed_check() == failed_check => {
             FailureReason { error, has_ended: false, ..last.clone() }

@@ -21,6 +21,7 @@ mod schedule;
 pub mod secret_versions;
 mod slot_spec;
 pub mod standby;
+pub mod verdict;
 
 use skep_admission::access::audit;
 use skep_domain::round::dirty;

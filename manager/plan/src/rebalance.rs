@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
+use skep_domain::defaults;
 use skep_domain::rollout::Rollout;
 use skep_domain::round::dirty::{DirtyObjects, affects_tasks};
 use skep_domain::round::draft::{Draft, PROVISIONAL};
 use skep_domain::round::timers::ServiceTimers;
 use skep_domain::services::slots::is_live;
 use skep_domain::services::target::is_current;
-use skep_domain::{defaults, verification};
 use skep_proto::id::TaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Node, Relocation, Service, ServiceRelocations, Task, TaskState, service_spec::Mode};
@@ -136,7 +136,7 @@ fn relocatable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a 
     let ingress = state.ingress().map(|network| network.id());
     let is_steady = |task: &&Arc<Task>| {
         let spec = state.spec_of(task);
-        verification::serves(task) && is_current(service, task, spec.as_deref(), ingress)
+        task.serves() && is_current(service, task, spec.as_deref(), ingress)
     };
     if tasks.len() as u64 != replicas || !tasks.iter().all(is_steady) {
         return Err(Obstacle::NotConverged);

@@ -97,7 +97,7 @@ fn task(state: &State, task: &Task) -> String {
 fn service(view: ClusterView<'_>, service: &Service) -> String {
     let serving = view.world.processes_of(service).filter(|process| process.serves(view.now));
     let images = serving.map(|process| process.workload.image()).sorted().join(" ");
-    let update = service.update_status.as_ref().map(|update| format!(", update {:?}", update.state()));
+    let update = service.update_status.as_ref().map(|update| format!(", update {:?}", update.state().for_clients()));
     format!("{} serves [{images}]{}", service.name(), update.unwrap_or_default())
 }
 

@@ -201,7 +201,7 @@ pub(super) async fn get(control: &Control, request: GetRequest) -> Result<Servic
 pub(super) async fn progress(control: &Control, request: GetRequest) -> Result<ServiceProgress, Status> {
     let view = control.current().await?;
     let service = find(&view.state, &request.reference)?;
-    let mut progress = skep_plan::progress::change::of(&view.state, &service, super::now());
+    let mut progress = skep_plan::verdict::client::progress(&view.state, &service, super::now());
     let (inputs, now) = (control.liveness.inputs(Instant::now()), control.clocks.now().into());
     skep_domain::routing::report::add_to_progress(&view.state, &service, &inputs, now, &mut progress);
     Ok(progress)

@@ -147,7 +147,8 @@ pub(crate) fn without_allocation(network: &Network) -> Network {
 fn differences<const N: usize>(old: [(&str, String); N], new: [(&str, String); N]) -> BTreeMap<String, String> {
     old.into_iter()
         .zip(new)
-        .filter(|((_, a), (_, b))| a != b)
+        // As in Docker, a property that is cleared has no attributes.
+        .filter(|((_, old), (_, new))| old != new && !new.is_empty())
         .flat_map(|((name, a), (_, b))| [(format!("{name}.old"), a), (format!("{name}.new"), b)])
         .filter(|(_, value)| !value.is_empty())
         .collect()
@@ -177,10 +178,10 @@ fn service_properties(service: &Service) -> [(&'static str, String); 3] {
     let update = match service.update_status().state() {
         UpdateState::Unknown => "",
         UpdateState::Updating => "updating",
-        UpdateState::Paused => "paused",
+        UpdateState::Paused | UpdateState::Blocked => "paused",
         UpdateState::Completed => "completed",
         UpdateState::RollbackStarted => "rollback_started",
-        UpdateState::RollbackPaused => "rollback_paused",
+        UpdateState::RollbackPaused | UpdateState::RollbackBlocked => "rollback_paused",
         UpdateState::RollbackCompleted => "rollback_completed",
     };
     [("replicas", replicas), ("image", image.into()), ("updatestate", update.into())]

@@ -28,6 +28,7 @@ mod batch;
 mod change;
 mod find;
 mod groups;
+mod health;
 mod index;
 mod removed;
 mod since;

@@ -12,6 +12,7 @@ use skep_proto::time::{duration, duration_ns};
 use skep_proto::v1::{Object, SharedTaskSpec, SnapshotHeader, SnapshotRecord, object, snapshot_record::Kind};
 
 use crate::answered::Answered;
+use crate::health;
 use crate::removed::RemovedNodes;
 use crate::tables::State;
 
@@ -133,8 +134,14 @@ impl State {
                 self.cluster = Some(Arc::new(cluster));
             }
             Some(object::Kind::Node(node)) => self.insert_node(Arc::new(node)),
-            Some(object::Kind::Service(service)) => self.insert_service(service.into()),
-            Some(object::Kind::Task(task)) => self.insert_task(Arc::new(task)),
+            Some(object::Kind::Service(mut service)) => {
+                service.convert_from_wire_6();
+                self.insert_service(service.into());
+            }
+            Some(object::Kind::Task(mut task)) => {
+                health::initialize(&mut task);
+                self.insert_task(Arc::new(task));
+            }
             Some(object::Kind::Network(network)) => self.insert_network(Arc::new(network)),
             Some(object::Kind::Secret(secret)) => self.insert_secret(Arc::new(secret)),
             Some(object::Kind::Config(config)) => self.insert_config(Arc::new(config)),

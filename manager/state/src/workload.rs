@@ -7,9 +7,10 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use skep_proto::PublishedPort;
 use skep_proto::id::{NodeId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
-use skep_proto::v1::{PortConfig, Resources, Task, TaskState};
+use skep_proto::v1::{HealthState, PortConfig, Resources, Task, TaskState};
 
 use crate::groups::{Groups, changed_keys};
+use crate::health;
 
 /// The resources that tasks use on a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -130,16 +131,18 @@ enum Need {
     Verification,
 }
 
+/// The place of a task among those that wait for their verification. The monitored ones are last, in the order in which
+/// they are due.
+fn verification_key(id: &OwnedTaskId, task: &Task) -> (i64, OwnedTaskId) {
+    (if task.health() == HealthState::Monitoring { task.serving_ns } else { 0 }, id.clone())
+}
+
 fn need(task: &Task) -> Option<Need> {
     match task.observed() {
         _ if !task.in_service() => (task.desired_state() <= TaskState::Running).then_some(Need::Balancers),
         TaskState::New => Some(Need::Addresses),
         TaskState::Pending => Some(Need::Node),
-        _ if task.verified || task.job => None,
-        _ if task.is_ready() => (task.serving_ns != 0).then_some(Need::Verification),
-        // A kill for memory counts against it, also if that keeps it from becoming ready.
-        TaskState::Running if task.is_canary || task.replaces().must_pass_checks => Some(Need::Verification),
-        _ => None,
+        _ => (!task.job && health::needs_planner(task)).then_some(Need::Verification),
     }
 }
 
@@ -206,9 +209,7 @@ impl Workload {
                 self.pending.insert(service(), id.clone(), Arc::clone(task));
                 networks_if_unbound(task).for_each(|network| count_up(&mut self.unbound, &network));
             }
-            Some(Need::Verification) => {
-                self.unverified.insert(service(), (task.serving_ns, id.clone()), Arc::clone(task))
-            }
+            Some(Need::Verification) => self.unverified.insert(service(), verification_key(id, task), Arc::clone(task)),
             Some(Need::Balancers) => drop(self.deregistering.insert(id.clone(), Arc::clone(task))),
             None => {}
         }
@@ -225,7 +226,7 @@ impl Workload {
                 self.pending.remove(service(), id);
                 networks_if_unbound(task).for_each(|network| count_down(&mut self.unbound, &network));
             }
-            Some(Need::Verification) => self.unverified.remove(service(), &(task.serving_ns, id.clone())),
+            Some(Need::Verification) => self.unverified.remove(service(), &verification_key(id, task)),
             Some(Need::Balancers) => drop(self.deregistering.remove(id)),
             None => {}
         }
@@ -291,8 +292,7 @@ impl TaskTotals {
         let (observed, status, history) = (task.observed(), task.status(), task.history());
         let is_up = matches!(observed, TaskState::Assigned | TaskState::Running) && is_node_up;
         let is_ready = is_up && task.is_ready();
-        let has_trouble =
-            !task.error().is_empty() || status.unhealthy || history.restarts > 1 || history.short_runs > 1;
+        let has_trouble = !task.error().is_empty() || status.unhealthy || history.restarts > 1 || history.failures > 1;
         Self {
             ready: u64::from(is_ready),
             running: u64::from(is_up && observed == TaskState::Running && (!status.unready || status.unhealthy)),

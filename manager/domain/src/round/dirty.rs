@@ -182,7 +182,7 @@ fn is_step_of_start(service: &Service, old: &Task, new: &Task) -> bool {
         |task: &Task| task.in_service() && task.occupies_node() && task.desired_state() == TaskState::Running;
     is_wanted(old)
         && is_wanted(new)
-        && (old.observed(), old.verified) < (new.observed(), new.verified)
+        && (old.observed(), old.is_verified()) < (new.observed(), new.is_verified())
         && new.spec_version == service.spec_version
 }
 

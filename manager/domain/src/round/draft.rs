@@ -313,6 +313,7 @@ impl<'a> Draft<'a> {
         earlier.deregister |= change.deregister;
         earlier.withdraw |= change.withdraw;
         earlier.verified |= change.verified;
+        earlier.health = change.health.or(earlier.health);
         earlier.failure_reason = change.failure_reason.or(earlier.failure_reason.take());
     }
 

@@ -11,6 +11,7 @@ use skep_state::State;
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
+use super::pair::Pair;
 use super::reports::{copies, is_absent, is_lost, read_report, retaining_nodes};
 use super::{AffinityInput, mismatch};
 use crate::constraint::Class;
@@ -419,6 +420,12 @@ pub fn has_data_outside(state: &State, task: &Task, class: &Class) -> bool {
 /// Whether the data of a task keeps its successor on the same node.
 pub fn is_tied(state: &State, task: &Task) -> bool {
     any_binding(state, task, |_, volume| volume.is_some_and(|volume| volume.node_id == task.node_id))
+}
+
+/// Whether the node of a task's data does not answer, and a standby is expected to take over.
+pub fn awaits_failover(state: &State, task: &Task) -> bool {
+    let is_failing_over = |volume: &Volume| Pair::of(state, volume).is_some_and(|pair| pair.is_failing_over());
+    any_binding(state, task, |_, volume| volume.is_some_and(is_failing_over))
 }
 
 fn any_binding(state: &State, task: &Task, test: impl Fn(&Binding, Option<&Volume>) -> bool) -> bool {

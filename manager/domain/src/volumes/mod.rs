@@ -51,7 +51,7 @@ use skep_common::template;
 use skep_proto::v1::{ContainerSpec, MountType, NodeState, Task, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
-pub use affinity::{FirstPlacement, VolumeAffinity, awaits_reports, has_data_outside, is_tied};
+pub use affinity::{FirstPlacement, VolumeAffinity, awaits_failover, awaits_reports, has_data_outside, is_tied};
 pub use affinity_inputs::{AffinityInput, changed_inputs};
 pub use backups::arguments_to_resume;
 pub use backups::{confirmed_plan, note_plan};

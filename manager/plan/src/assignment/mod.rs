@@ -155,10 +155,8 @@ fn task_assignment(state: &State, task: &Task) -> Assignment {
         task: Some(Task {
             host_ports,
             serving_ns: 0,
-            verified: false,
-            image_pull_failed: false,
-            failed_check: None,
-            failed_check_ns: 0,
+            health: 0,
+            health_ns: 0,
             failure_reason: None,
             is_canary: false,
             withdrawn: false,

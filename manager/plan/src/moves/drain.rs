@@ -23,9 +23,9 @@ use skep_state::State;
 use super::request::{
     current_standby, for_group, is_evacuating_volumes, new_record, put, require_usable, running_move, with_storage,
 };
-use super::views::shortfall;
 use crate::orchestrate::settle::drain_waits_until;
 use crate::schedule::Vacancies;
+use crate::verdict::slots::shortfall;
 
 /// The most stranded tasks, and services that lack tasks, in one answer.
 const MAX_LISTED: usize = 1000;
@@ -34,7 +34,8 @@ const MAX_LISTED: usize = 1000;
 pub fn forecast(state: &State, node: &Node, others: &[OwnedNodeId], now: UnixTime) -> DrainForecast {
     let mut forecast = DrainPlan::of(state, node, others, now).forecast;
     let services = state.services().filter(|service| !service.is_hidden());
-    forecast.shortfalls = services.filter_map(|service| shortfall(state, service, now)).collect();
+    forecast.shortfalls =
+        services.filter_map(|service| shortfall(state, service, None, service.meta().updated_at(), now)).collect();
     // The client watches those that it has seen on the node, so a cut must not hit them first.
     forecast.shortfalls.sort_by_key(|lacking| !forecast.services.contains(&lacking.service));
     forecast.shortfalls.truncate(MAX_LISTED);

@@ -1,23 +1,20 @@
-//! What clients see of a move, and of the services that it or a drain has interrupted.
+//! What clients see of a move, and of the services that it has interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_domain::nodes::{is_lost, node_name, node_state};
-use skep_domain::verification;
+use skep_domain::nodes::{node_name, node_state};
 use skep_domain::volumes::Mounters;
 use skep_domain::volumes::group::VolumeGroup;
 use skep_domain::volumes::moves::{absence, report};
 use skep_proto::id::{NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
-use skep_proto::v1::{MovePhase, Service, Shortfall, Task, VolumeMove, VolumeMoveView};
+use skep_proto::v1::{MovePhase, Service, VolumeMove, VolumeMoveView};
 use skep_state::State;
 
 use super::request::running_move;
-use crate::orchestrate::restart;
-use crate::progress;
-use crate::progress::change;
+use crate::verdict::slots::shortfall;
 
 /// How long clients wait for the target to confirm the switch.
 const SWITCH_TIMEOUT: Duration = Duration::from_mins(1);
@@ -54,8 +51,7 @@ pub fn view_at(state: &State, record: VolumeMove, now: UnixTime) -> VolumeMoveVi
             services.entry(service.name()).or_insert((service, BTreeSet::new())).1.insert(slot);
         }
     }
-    let lacking =
-        services.values().filter_map(|(service, slots)| shortfall_in(state, service, Some(slots), since, now));
+    let lacking = services.values().filter_map(|(service, slots)| shortfall(state, service, Some(slots), since, now));
     let has_ended = record.phase() > MovePhase::Switched;
     VolumeMoveView {
         source: node_name(state, &record.source_node_id),
@@ -68,63 +64,4 @@ pub fn view_at(state: &State, record: VolumeMove, now: UnixTime) -> VolumeMoveVi
         shortfalls: if has_ended { lacking.collect() } else { Vec::new() },
         record: Some(record),
     }
-}
-
-/// What a replicated service lacks. `None`: each replica has a verified task, whatever its specification, or one that
-/// has succeeded.
-pub(super) fn shortfall(state: &State, service: &Service, now: UnixTime) -> Option<Shortfall> {
-    shortfall_in(state, service, None, service.meta().updated_at(), now)
-}
-
-/// Like [`shortfall`], for some slots. `None`: for all.
-fn shortfall_in(
-    state: &State,
-    service: &Service,
-    slots: Option<&BTreeSet<u64>>,
-    since: UnixTime,
-    now: UnixTime,
-) -> Option<Shortfall> {
-    let Some(Mode::Replicated(replicated)) = service.spec().mode else { return None };
-    // A single replica can have any slot.
-    let slots = slots.filter(|_| replicated.replicas > 1);
-    let tasks = || {
-        state.tasks_of_service(service.id()).filter(move |task| slots.is_none_or(|slots| slots.contains(&task.slot)))
-    };
-    let mut newest: BTreeMap<u64, &Task> = BTreeMap::new();
-    let mut served = BTreeSet::new();
-    for task in tasks().filter(|task| !task.withdrawn) {
-        let known = newest.entry(task.slot).or_insert(task);
-        if task.meta().created_ns > known.meta().created_ns {
-            *known = task;
-        }
-        if verification::serves(task) && verification::is_verified(task) && !is_lost(state, task) {
-            served.insert(task.slot);
-        }
-    }
-    let is_final = |task: &Task| {
-        task.observed().is_terminal()
-            && task.deregistered_version == 0
-            && restart::delay_if_allowed(service.spec().task().restart(), task).is_none()
-    };
-    served.extend(newest.values().filter(|task| is_final(task) && !task.has_failed()).map(|task| task.slot));
-    let (running, wanted) = (served.len() as u64, slots.map_or(replicated.replicas, |slots| slots.len() as u64));
-    if running >= wanted || service.removing {
-        return None;
-    }
-    let stuck = newest.values().find(|task| !served.contains(&task.slot) && (task.is_blocked() || is_final(task)));
-    let failed = tasks().filter(|task| task.has_failed() && !served.contains(&task.slot));
-    let explaining = stuck.copied().or_else(|| failed.max_by_key(|task| task.status().at_ns).map(|task| &**task));
-    let delayed = newest.values().filter(|_| stuck.is_none()).find_map(|task| progress::delayed_restart(state, task));
-    let mut awaited = newest.values().filter(|task| !served.contains(&task.slot)).peekable();
-    let is_stuck = match awaited.peek() {
-        Some(_) => awaited.any(|task| is_final(task) || change::is_given_up(state, service, task, since, now)),
-        None => now.since(since) > change::STALL_TIMEOUT,
-    };
-    Some(Shortfall {
-        service: service.name().to_owned(),
-        running,
-        wanted,
-        reason: delayed.or_else(|| explaining.map(|task| task.status().error.clone())).unwrap_or_default(),
-        is_stuck,
-    })
 }

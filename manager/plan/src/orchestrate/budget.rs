@@ -24,11 +24,12 @@
 
 use std::time::Duration;
 
+use skep_domain::crash_loop;
 use skep_domain::nodes::is_lost;
 use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::slots::{Slot, SlotState, Slots};
 use skep_domain::services::target::Target;
-use skep_domain::verification::{self, Verification, is_available};
+use skep_domain::verification::{self, is_available};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, ReplacementCause, ReplacementOrder, Task, Wait};
 
@@ -44,9 +45,13 @@ enum Phase {
     Preparing,
     Unscheduled,
     Verifying,
-    Decided { at: UnixTime },
+    Decided {
+        at: UnixTime,
+    },
     /// `until` is `None` between two tasks.
-    Down { until: Option<UnixTime> },
+    Down {
+        until: Option<UnixTime>,
+    },
     Abandoned,
 }
 
@@ -71,7 +76,7 @@ impl SlotBudget {
         let Target { state, service, .. } = *target;
         let config = rollout::config(service);
         let tasks = || slots.values().flat_map(|slot| [slot.current, slot.successor]).flatten();
-        let is_spec_verified = tasks().any(|task| verification::is_verified(task) && !target.is_outdated(task));
+        let is_spec_verified = tasks().any(|task| task.is_verified() && !target.is_outdated(task));
         let is_canary_phase = !is_spec_verified
             && Rollout::of(service) != Rollout::Done
             && config.failure_action() != FailureAction::Continue
@@ -119,14 +124,11 @@ impl SlotBudget {
     }
 
     fn phase_of(&mut self, target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Phase {
-        if let Some(at) = failed_in_rollout(target, slot, now) {
+        if let Some(at) = failed_in_rollout(target, slot) {
             return Phase::Decided { at };
         }
         let Some(current) = slot.current else { return phase_without_task(target, slot) };
         let newest = slot.successor.unwrap_or(current);
-        if let Verification::Starting(Some(deadline)) = verification::of(newest, now) {
-            self.changes_at(deadline);
-        }
         if let Some(deadline) = verification::silence_deadline(target.state, target.service, newest) {
             if deadline <= now {
                 return Phase::Abandoned;
@@ -145,7 +147,7 @@ impl SlotBudget {
         if has_no_node || is_lost(target.state, task) {
             Phase::Abandoned
         } else if is_of_active_rollout(target, task) {
-            if self.accepts(task) { Phase::Decided { at: task.serving_since() } } else { Phase::Verifying }
+            self.phase_with_new_task(task)
         } else if task.is_ready() {
             Phase::Idle
         } else {
@@ -153,10 +155,21 @@ impl SlotBudget {
         }
     }
 
+    fn phase_with_new_task(&self, task: &Task) -> Phase {
+        // Otherwise each run of a worker would begin the delay again.
+        if task.continues_work() && task.is_healthy() {
+            Phase::Idle
+        } else if self.accepts(task) {
+            Phase::Decided { at: task.serving_since() }
+        } else {
+            Phase::Verifying
+        }
+    }
+
     /// Whether a task with the current specification has shown enough. The first one is accepted when it is verified,
     /// so that a bad version reaches no further slot. The others are accepted as soon as they serve.
     pub(super) fn accepts(&self, task: &Task) -> bool {
-        self.is_spec_verified && verification::serves(task)
+        self.is_spec_verified && task.serves()
     }
 
     /// Counts a slot as preparing, if the limit allows that. Each unscheduled successor allows another one, so that few
@@ -211,7 +224,7 @@ fn phase_with_successor(target: &Target<'_>, old: &Task, new: &Task, now: UnixTi
     }
     if !is_available(target.state, old) {
         Phase::Verifying
-    } else if verification::is_in_crash_loop(new) {
+    } else if crash_loop::is_looping(new, now) {
         Phase::Abandoned
     } else if new.is_prepared() {
         Phase::Preparing
@@ -224,7 +237,7 @@ fn phase_with_successor(target: &Target<'_>, old: &Task, new: &Task, now: UnixTi
 fn phase_if_awaited(target: &Target<'_>, task: &Task, now: UnixTime) -> Option<Phase> {
     // A task that has replaced a working one is awaited, even if earlier successors have failed.
     let replaces_working_task = task.replaces().worked && task.replaces().cause() != ReplacementCause::Restart;
-    let is_hopeless = is_lost(target.state, task) || (verification::is_in_crash_loop(task) && !replaces_working_task);
+    let is_hopeless = is_lost(target.state, task) || (crash_loop::is_looping(task, now) && !replaces_working_task);
     let until = task.meta().created_at() + DOWN_TIMEOUT;
     (!task.is_ready() && !is_hopeless && now < until).then_some(Phase::Down { until: Some(until) })
 }
@@ -235,19 +248,19 @@ fn is_of_active_rollout(target: &Target<'_>, task: &Task) -> bool {
 
 /// When the slot failed in an unfinished rollout. It then holds up no other slot, because the failure ratio decides
 /// whether the rollout continues. But it does while a drain or a restart gives it another task of the old version.
-fn failed_in_rollout(target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Option<UnixTime> {
+fn failed_in_rollout(target: &Target<'_>, slot: &Slot<'_>) -> Option<UnixTime> {
     let starts_old_version = slot.successor.or(slot.current).is_some_and(|task| {
         task.spec_version != target.service.spec_version && (task.is_prepared() || !task.is_ready())
     });
     if Rollout::of(target.service) == Rollout::Done || starts_old_version {
         return None;
     }
-    failure(target, slot, now).map(|(_, at)| at)
+    failure(target, slot).map(|(_, at)| at)
 }
 
 /// If a task of the slot has failed in the current rollout: its newest task with that specification, and the time.
-pub(super) fn failure<'a>(target: &Target<'_>, slot: &Slot<'a>, now: UnixTime) -> Option<(&'a Task, UnixTime)> {
+pub(super) fn failure<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Option<(&'a Task, UnixTime)> {
     let is_new = |task: &&Task| task.spec_version == target.service.spec_version && !target.is_outdated(task);
     let newest = slot.tasks.iter().copied().rfind(is_new)?;
-    Some((newest, restart::failed_at(target.service, newest, now)?))
+    Some((newest, restart::failed_at(target.service, newest)?))
 }

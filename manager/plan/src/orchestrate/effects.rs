@@ -4,10 +4,10 @@ use skep_domain::allocate::{self, host_ports};
 use skep_domain::round::draft::{Draft, PROVISIONAL, Reason};
 use skep_domain::round::slot_key::SlotKey;
 use skep_domain::services::slots::{Slot, SlotState};
-use skep_domain::{rollout, verification};
+use skep_domain::{crash_loop, rollout, verification};
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, Replacement, ReplacementCause, Service, Task, TaskChange, TaskState};
+use skep_proto::v1::{FailureAction, HealthState, Replacement, ReplacementCause, Service, Task, TaskChange, TaskState};
 use skep_state::State;
 
 use super::intent::Intent;
@@ -48,6 +48,8 @@ pub(super) fn create(
         SlotKey::Node(node) => (0, node.to_string(), node.to_string()),
     };
     let attempt = if slot.current.is_some() { slot.tasks.last().copied() } else { predecessor };
+    let continues_work = new.intent.is_none()
+        && predecessor.is_some_and(|old| old.health() == HealthState::Completed && old.spec_version == spec_version);
     draft.create_task(Task {
         name: [service.name(), &suffix, id.as_str()].join("."),
         id: id.to_string(),
@@ -65,11 +67,12 @@ pub(super) fn create(
             .like
             .map_or_else(|| service.spec().task_http_listeners(), |model| model.http_listeners.clone()),
         not_before_ns: new.not_before.map_or(0, UnixTime::as_ns),
-        is_canary: is_canary_phase && new.like.is_none(),
+        health: if continues_work { HealthState::Restarting } else { HealthState::Starting }.into(),
+        is_canary: is_canary_phase && new.like.is_none() && !continues_work,
         job: service.is_job(),
         run: service.runs().number,
         history: attempt.and_then(|last| restart::history(service, last, spec_version, draft.now)).map(Box::new),
-        replaces: predecessor.map(|old| Box::new(replacement(service, old, new.intent))),
+        replaces: predecessor.map(|old| Box::new(replacement(service, old, new.intent, draft.now))),
         ..Task::default()
     });
     let text = match (new.intent.map(|intent| intent.cause), slot.state) {
@@ -82,21 +85,27 @@ pub(super) fn create(
     slot.state = SlotState::Live;
 }
 
-fn replacement(service: &Service, old: &Task, intent: Option<Intent>) -> Replacement {
+fn replacement(service: &Service, old: &Task, intent: Option<Intent>, now: UnixTime) -> Replacement {
     let cause = intent.map_or(ReplacementCause::Restart, |intent| intent.cause);
     let is_compared = cause == ReplacementCause::Update && !old.has_failed_check();
-    let worked = verification::is_verified(old) || verification::serves(old);
+    let worked = old.is_verified() || old.serves();
     Replacement {
         task_id: old.id.clone(),
         cause: cause.into(),
         placed_ns: 0,
         order: intent.map(|intent| intent.order).unwrap_or_default().into(),
         worked,
-        may_complete: old.observed() == TaskState::Complete || (restart::may_complete(old) && !worked),
-        must_pass_checks: (is_compared || (old.replaces().must_pass_checks && !old.verified))
-            && (!rollout::is_rollback(service) || verification::serves(old))
+        may_complete: old.observed() == TaskState::Complete
+            || (verification::may_complete(old) && (!worked || exits_by_design(old, now))),
+        must_pass_checks: (is_compared || (old.replaces().must_pass_checks && !old.is_verified()))
+            && (!rollout::is_rollback(service) || old.serves())
             && rollout::config(service).failure_action() != FailureAction::Continue,
     }
+}
+
+/// Whether a task that may complete follows one that has done so after its work, and has not kept running since.
+fn exits_by_design(task: &Task, now: UnixTime) -> bool {
+    task.replaces().worked && now.since(task.meta().created_at()) < crash_loop::STABLE_RUN
 }
 
 /// Lets a prepared task start. Returns whether the state allows that: its addresses and volumes have no other owner.

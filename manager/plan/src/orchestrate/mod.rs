@@ -6,8 +6,8 @@
 //!
 //! 1. `manager/plan/src/orchestrate/settle.rs` takes in the tasks that have ended, are lost, or were dismissed.
 //! 2. `manager/plan/src/orchestrate/scale.rs` decides which slots the service has.
-//! 3. `manager/plan/src/orchestrate/verdict.rs` starts a rollout if tasks differ from the specification. It ends,
-//!    pauses or rolls back depending on the verification of the new tasks (`manager/domain/src/verification.rs`).
+//! 3. `manager/plan/src/orchestrate/rollout.rs` starts a rollout if tasks differ from the specification. It ends,
+//!    pauses or rolls back depending on the health of the new tasks (`manager/state/src/health.rs`).
 //! 4. `manager/plan/src/orchestrate/intent.rs` says which tasks should be replaced, also for a drain or to rebalance.
 //! 5. `manager/plan/src/orchestrate/step.rs` gives such a task a prepared successor, which the scheduler places like
 //!    any task. When its node has the image, and `manager/plan/src/orchestrate/budget.rs` allows it, the successor
@@ -22,12 +22,12 @@ pub mod handover;
 mod intent;
 mod job;
 pub mod restart;
+mod rollout;
 pub mod runs;
 mod scale;
 pub mod settle;
 mod step;
 pub mod unplaced;
-mod verdict;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -118,7 +118,7 @@ fn reconcile_slots(draft: &mut Draft<'_>, view: &State, service: &Service, ids: 
             scale::to_nodes(view, &target.class, &mut slots);
         }
     }
-    let Some(next) = verdict::next(draft, &target, &slots) else { return take_steps(draft, &target, &mut slots, ids) };
+    let Some(next) = rollout::next(draft, &target, &slots) else { return take_steps(draft, &target, &mut slots, ids) };
     draft.put_service(next);
     match draft.state.service(service.id()).filter(|stored| stored.spec_version != PROVISIONAL) {
         Some(stored) => _ = take_steps(draft, &Target::new(view, &stored), &mut slots, ids),
@@ -145,7 +145,7 @@ fn take_steps(draft: &mut Draft<'_>, target: &Target<'_>, slots: &mut Slots<'_>,
     for slot in slots {
         match step::step(target, slot, &mut budget, draft.now) {
             SlotStep::Wait => {}
-            SlotStep::Poll => verdict::poll(draft),
+            SlotStep::Poll => rollout::poll(draft),
             SlotStep::Create(new) => {
                 slot.successor
                     .into_iter()

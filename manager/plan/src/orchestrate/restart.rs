@@ -5,18 +5,17 @@
 
 use std::time::Duration;
 
-use skep_domain::verification::{self, Verification};
-use skep_domain::{defaults, rollout};
-use skep_proto::time::UnixTime;
-use skep_proto::v1::{RestartCondition, RestartHistory, RestartPolicy, Service, Task, TaskState};
+use skep_domain::crash_loop::{self, run_time};
+use skep_domain::defaults;
+use skep_domain::verification::MIN_WORK;
+use skep_proto::time::{UnixTime, duration_ns};
+use skep_proto::v1::{HealthState, RestartCondition, RestartHistory, RestartPolicy, Service, Task, TaskState};
 
-/// Number of consecutive short runs without a back-off: a dependency may not have been ready yet.
-const SHORT_RUNS_WITHOUT_BACK_OFF: u32 = 2;
-/// Back-off after the next short run. Doubles with each further one.
+/// The first back-off of a crash loop. It doubles with each further failure.
 const BACK_OFF_MIN: Duration = Duration::from_millis(500);
 const BACK_OFF_MAX: Duration = Duration::from_secs(30);
-/// A task that ran for less than this was a short run.
-pub const SHORT_RUN: Duration = Duration::from_secs(60);
+/// A task that ran for this time is restarted without a back-off: it has done more work than a restart causes.
+const LONG_RUN: Duration = Duration::from_secs(60);
 /// Maximum number of restart times in a task. More restarts than this are rare in one window, because of the back-off.
 const MAX_TIMES: u64 = 1000;
 
@@ -33,24 +32,31 @@ pub fn delay_if_allowed(policy: &RestartPolicy, ended: &Task) -> Option<Duration
     Some(delay_with_back_off(policy, ended))
 }
 
-/// The delay of the policy, or the back-off if that is longer. The back-off starts after the third consecutive short
-/// run with half a second, and doubles up to 30 s. It ends with a run of a minute, with a new specification, and with a
-/// task that was told to stop. A task that was lost in a reboot is replaced at once, like that of a node that is down.
+/// The delay of the policy, or the back-off of a [crash loop](crash_loop) if that is longer. A task that was lost in a
+/// reboot is replaced at once, like that of a node that is down.
 pub(crate) fn delay_with_back_off(policy: &RestartPolicy, ended: &Task) -> Duration {
     if ended.status().lost {
         return Duration::ZERO;
     }
-    defaults::restart_delay(policy).max(back_off(short_runs(ended)))
+    let back_off = if run_time(ended) >= LONG_RUN {
+        Duration::ZERO
+    } else if ended.health() == HealthState::Completed && run_time(ended) < MIN_WORK {
+        // A worker that finds its queue empty must not keep the managers busy.
+        BACK_OFF_MIN
+    } else {
+        back_off(crash_loop::failures_until(ended))
+    };
+    defaults::restart_delay(policy).max(back_off)
 }
 
 /// The result of [`delay_with_back_off`] for the predecessor of a task that waits.
 pub(crate) fn max_delay(policy: &RestartPolicy, waiting: &Task) -> Duration {
-    defaults::restart_delay(policy).max(back_off(waiting.history().short_runs))
+    defaults::restart_delay(policy).max(back_off(waiting.history().failures))
 }
 
 /// The history of the task that replaces `last` in its slot. `None` if that is no restart.
 pub(crate) fn history(service: &Service, last: &Task, spec_version: u64, now: UnixTime) -> Option<RestartHistory> {
-    if !last.observed().is_terminal() || last.deregistered_version != 0 || last.spec_version != spec_version {
+    if !last.has_ended_by_itself() || last.spec_version != spec_version {
         return None;
     }
     let policy = service.spec().task().restart();
@@ -62,63 +68,47 @@ pub(crate) fn history(service: &Service, last: &Task, spec_version: u64, now: Un
         at_ns.drain(..at_ns.len().saturating_sub(kept));
     }
     debug_assert!(at_ns.len() as u64 <= MAX_TIMES, "the history of a slot grows with each restart");
+    let failures = crash_loop::failures_until(last);
     Some(RestartHistory {
         restarts: attempts(policy, last).saturating_add(1),
         at_ns,
-        short_runs: short_runs(last),
-        first_short_run_ns: match short_runs(last) {
+        failures,
+        first_failure_ns: match failures {
             0 => 0,
             1 => last.status().at_ns,
-            _ => last.history().first_short_run_ns,
+            _ => last.history().first_failure_ns,
         },
-        failed_ns: failed_at(service, last, now).map_or(0, UnixTime::as_ns),
+        last_run_ns: duration_ns(run_time(last)),
+        failed_ns: failed_at(service, last).map_or(0, UnixTime::as_ns),
     })
 }
 
 /// When the first task of a slot failed in the current rollout. `newest`: its newest task with that specification.
-pub(crate) fn failed_at(service: &Service, newest: &Task, now: UnixTime) -> Option<UnixTime> {
+pub(crate) fn failed_at(service: &Service, newest: &Task) -> Option<UnixTime> {
     let status = service.update_status.as_ref().filter(|_| newest.spec_version == service.spec_version)?;
-    let is_final = || delay_if_allowed(service.spec().task().restart(), newest).is_none();
-    let has_finished = || {
-        // Not its `run_time`, which includes the pull of its image and the stop of its predecessor.
-        let served = newest.meta().updated_at().since(newest.serving_since());
-        let has_served = newest.serving_ns != 0 && served >= rollout::config(service).monitor();
-        newest.observed() == TaskState::Complete && (has_served || (may_complete(newest) && is_final()))
-    };
-    let own = match verification::of(newest, now) {
+    // No other task will show whether the specification works.
+    let is_lost_for_good = newest.health() == HealthState::Stopped && is_final(service, newest);
+    let own = if newest.health().is_failure() && newest.occupies_node() {
         // A task that does not answer fails each rollout that finds it so.
-        Verification::Failed(_, at) if newest.occupies_node() => Some(at.max(status.started_at())),
-        Verification::Failed(_, at) if !has_finished() => Some(at),
-        // No other task will show whether the specification works.
-        Verification::Lost if newest.deregistered_version == 0 && is_final() => Some(newest.meta().updated_at()),
-        _ => None,
+        Some(newest.health_since().max(status.started_at()))
+    } else {
+        (newest.health().is_failure() || is_lost_for_good).then(|| newest.health_since())
     };
     let earlier = Some(newest.history().failed_at()).filter(|at| *at != UnixTime::EPOCH);
     earlier.into_iter().chain(own).find(|at| *at >= status.started_at())
 }
 
-/// Whether a task may exit with 0 at once, because it does not take the place of a program that keeps running.
-pub(super) fn may_complete(task: &Task) -> bool {
-    task.replaces.as_ref().is_none_or(|replaces| replaces.may_complete)
+/// Whether a task has ended by itself, and the restart policy allows no other one in its slot.
+pub fn is_final(service: &Service, task: &Task) -> bool {
+    task.has_ended_by_itself() && delay_if_allowed(service.spec().task().restart(), task).is_none()
 }
 
-/// The back-off after this number of consecutive short runs.
-fn back_off(short_runs: u32) -> Duration {
-    match short_runs.checked_sub(SHORT_RUNS_WITHOUT_BACK_OFF + 1) {
+/// The back-off after this number of consecutive failures.
+fn back_off(failures: u32) -> Duration {
+    match failures.checked_sub(crash_loop::FAILURES) {
         Some(doublings) => BACK_OFF_MIN.saturating_mul(1 << doublings.min(16)).min(BACK_OFF_MAX),
         None => Duration::ZERO,
     }
-}
-
-/// How long a task that ended was running or being started.
-pub fn run_time(ended: &Task) -> Duration {
-    ended.meta().updated_at().since(ended.meta().created_at().max(ended.not_before()))
-}
-
-/// The number of consecutive short runs up to this one.
-fn short_runs(ended: &Task) -> u32 {
-    let by_itself = ended.observed() == TaskState::Complete || ended.has_failed();
-    if by_itself && run_time(ended) < SHORT_RUN { ended.history().short_runs.saturating_add(1) } else { 0 }
 }
 
 /// The number of restarts that count against the policy when this task has ended.
@@ -258,9 +248,9 @@ mod tests {
             ("it almost lasted", vec![row(0), row(1), row(2), (3 * S, 0, 63 * S - 1, failed, 1)], S),
             ("it waited for long and ended at once", vec![row(0), row(1), (2 * S, 32 * S, 63 * S, failed, 1)], S / 2),
             (
-                "one before lasted",
+                "one before lasted, but failed too",
                 vec![row(0), row(1), (2 * S, 0, 70 * S, failed, 1), (70 * S, 0, 71 * S, failed, 1)],
-                0,
+                S,
             ),
         ];
         for (what, rows, expected) in table {

@@ -144,7 +144,7 @@ fn state_of(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> Slot
         return SlotState::Live;
     }
     // The restart policy applies to tasks that ended by themselves, not to tasks of lost nodes.
-    let ended = slot.last().filter(|last| last.deregistered_version == 0 && last.observed().is_terminal());
+    let ended = slot.last().filter(|last| last.has_ended_by_itself());
     // A prepared task has not started. If the restart waited for its end, another service could take the room.
     let is_free = ended.is_some() && slot.stopping.iter().all(|task| task.is_prepared());
     if !is_free && awaits_end(draft, target.state, target.service, &slot.stopping) {

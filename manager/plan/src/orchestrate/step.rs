@@ -33,7 +33,7 @@ use skep_domain::nodes::{is_silent, node_state};
 use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::slots::{Slot, SlotState};
 use skep_domain::services::target::Target;
-use skep_domain::verification::{self, is_available};
+use skep_domain::verification::is_available;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Task, UpdateOrder, Wait};
 
@@ -91,7 +91,7 @@ pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBu
         Stage::SuccessorPrepared { old, new } => hand_over(target, old, new, budget),
         Stage::SuccessorStarted { old, new } => {
             let has_known_spec = new.replaces().cause() != ReplacementCause::Update;
-            let is_good = budget.accepts(new) || (has_known_spec && verification::serves(new));
+            let is_good = budget.accepts(new) || (has_known_spec && new.serves());
             SlotStep::Stop(old, "the new task is ready").only_if(is_good)
         }
     }
@@ -164,9 +164,9 @@ fn create_successor<'a>(
     let policy = target.service.spec().task().restart();
     let mut new = successor(target, old, intent);
     if intent.cause != ReplacementCause::Update {
-        let failed_attempt = slot.tasks.last().filter(|task| task.observed().is_terminal() && task.deregistered_version == 0);
+        let failed_attempt = slot.tasks.last().filter(|task| task.has_ended_by_itself());
         new.not_before = failed_attempt.map(|failed| now + restart::delay_with_back_off(policy, failed));
-    } else if let Some((failed, _)) = failure(target, slot, now) {
+    } else if let Some((failed, _)) = failure(target, slot) {
         // The slot has had its turn, and the rollout tolerates the failure.
         let Some(delay) = restart::delay_if_allowed(policy, failed) else { return SlotStep::Wait };
         return SlotStep::Create(NewTask { not_before: Some(now + delay), ..new });

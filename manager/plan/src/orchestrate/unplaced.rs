@@ -11,9 +11,8 @@ use skep_domain::services::target::Target;
 use skep_proto::v1::{Availability, NodeState, Service, Task, TaskProgress, service_spec::Mode};
 use skep_state::State;
 
-use super::verdict::MAX_FORECASTS;
 use crate::orchestrate::restart;
-use crate::schedule::{is_schedulable_soon, why_no_node};
+use crate::schedule::{MAX_FORECASTS, runs_soon, why_no_node};
 
 /// What keeps a slot from having a ready task with the current specification.
 enum SlotProgress<'a> {
@@ -62,7 +61,9 @@ pub fn unplaced_tasks(state: &State, service: &Service) -> Vec<TaskProgress> {
     let mut unplaced = Vec::new();
     for progress in blocked.into_iter().take(MAX_FORECASTS) {
         let (task, error) = match progress {
-            SlotProgress::Refused(task) | SlotProgress::Kept(task) if is_schedulable_soon(state, task) => {
+            SlotProgress::Refused(task) | SlotProgress::Kept(task) | SlotProgress::Lost(task)
+                if runs_soon(state, task) =>
+            {
                 return Vec::new();
             }
             SlotProgress::Refused(task) => (task, task.status().error.clone()),
@@ -88,12 +89,12 @@ fn progress<'a>(target: &Target<'_>, slot: &Slot<'a>) -> SlotProgress<'a> {
     let is_global = matches!(slot.key, SlotKey::Node(_));
     let may_return = |task: &Task| state.node_of(task).is_some_and(|node| !has_left(&node));
     let Some(task) = slot.successor.or(slot.current) else {
-        let ended = slot.last().filter(|task| task.deregistered_version == 0 && task.observed().is_terminal());
+        let ended = slot.last().filter(|task| task.has_ended_by_itself());
         return match (slot.stopping.iter().copied().rfind(|task| !task.withdrawn), ended) {
             (Some(task), _) if !is_lost(state, task) => SlotProgress::Changing,
             // The container of the former specification may still run.
             (Some(task), _) if is_global && may_return(task) && is_outdated(task) => SlotProgress::Lost(task),
-            (_, Some(task)) if restart::delay_if_allowed(service.spec().task().restart(), task).is_none() => {
+            (_, Some(task)) if restart::is_final(service, task) => {
                 if is_outdated(task) {
                     SlotProgress::Changing
                 } else {
@@ -110,7 +111,7 @@ fn progress<'a>(target: &Target<'_>, slot: &Slot<'a>) -> SlotProgress<'a> {
         (false, true) => SlotProgress::Refused(task),
         _ if is_lost(state, task) && is_global && task.counts_as_running() => SlotProgress::Unused,
         _ if is_lost(state, task) => SlotProgress::Lost(task),
-        _ if task.counts_as_running() && !service.is_job() => SlotProgress::Done,
+        _ if (task.counts_as_running() || task.is_between_runs()) && !service.is_job() => SlotProgress::Done,
         _ => SlotProgress::Changing,
     }
 }

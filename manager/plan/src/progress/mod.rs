@@ -1,6 +1,6 @@
-//! Summarizes how far a service has converged, for clients that wait until it has. Called by the cluster API.
+//! Summarizes how far a service has converged, for clients that wait until it has. It has no timeouts:
+//! [`verdict`](crate::verdict) decides when to stop waiting.
 
-pub mod change;
 pub mod requirements;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,11 +14,11 @@ use skep_domain::rollout::{self, Rollout};
 use skep_domain::round::slot_key::SlotKey;
 use skep_domain::services::jobs;
 use skep_domain::services::target::Target;
-use skep_domain::verification::{self, shown_state};
+use skep_domain::verification::shown_state;
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    JobRun, JobRunState, NodeState, Service, ServiceProgress, Task, TaskProgress, TaskState, service_spec,
+    HealthState, JobRun, JobRunState, NodeState, Service, ServiceProgress, Task, TaskProgress, TaskState, service_spec,
 };
 use skep_state::State;
 
@@ -136,9 +136,7 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
         progress.converged &= progress.unplaced.is_empty();
     }
     let is_settled = progress.converged || !progress.unplaced.is_empty();
-    let is_unverified = |task: &&&Task| {
-        verification::serves(task) && !verification::is_verified(task) && task.node_id().is_some_and(is_up)
-    };
+    let is_unverified = |task: &&&Task| task.health() == HealthState::Monitoring && task.node_id().is_some_and(is_up);
     for task in tasks.iter().filter(|task| is_settled && is_unverified(task)) {
         progress.monitoring = true;
         if state.node_of(task).is_some_and(|node| is_silent(&node)) {
@@ -152,7 +150,7 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
 }
 
 /// The tasks that may still run in slots which the service has given up.
-fn surplus<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+pub(crate) fn surplus<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Task> {
     let target = Target::new(state, service);
     let tasks: Vec<&Task> = state.tasks_of_service(service.id()).map(AsRef::as_ref).collect();
     let current = tasks.iter().copied().filter(|task| task.in_service() && !target.is_outdated(task));
@@ -222,7 +220,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
         _ => String::new(),
     };
     let present = (live.len() + finished.len()) as u64;
-    let running = live.iter().filter(|task| task.is_ready()).count() + finished.len();
+    let running = live.iter().filter(|task| task.is_ready() || task.is_between_runs()).count() + finished.len();
     let running = running as u64;
     let (wanted, created) = match service.spec().mode {
         Some(service_spec::Mode::Replicated(replicated)) => (replicated.replicas, true),

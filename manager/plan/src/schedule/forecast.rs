@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use skep_domain::allocate::Pools;
-use skep_domain::volumes::{Mounters, VolumeAffinity};
+use skep_domain::volumes::{self, Mounters, VolumeAffinity};
 use skep_proto::id::NodeId;
 use skep_proto::v1::{Node, Service, Task, Wait};
 use skep_state::State;
@@ -14,6 +14,14 @@ use super::group::{group_of, next_task};
 use super::table::{NodeTable, fits_without};
 use super::vacancies::{bookings_of_moves, bookings_of_restarts};
 use super::{data, explain};
+
+/// The most blocked tasks of a service for which one answer looks for room that is about to become free.
+pub(crate) const MAX_FORECASTS: usize = 20;
+
+/// Whether the slot of a task that has no node, or a lost one, is about to run again without an action of a user.
+pub(crate) fn runs_soon(view: &State, task: &Task) -> bool {
+    volumes::awaits_failover(view, task) || is_schedulable_soon(view, task)
+}
 
 /// Whether a blocked task is about to get a node without an action of a user: one whose tasks are stopping, or that is
 /// expected to answer again.

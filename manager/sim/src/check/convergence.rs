@@ -82,7 +82,8 @@ pub(super) fn check(history: &History, view: ClusterView<'_>, findings: &mut Fin
     }
     for service in view.services().filter(|service| should_work(service)) {
         let exemption = obstacle(service, history, view);
-        let is_paused = matches!(service.update_status().state(), UpdateState::Paused | UpdateState::RollbackPaused);
+        let is_paused =
+            matches!(service.update_status().state().for_clients(), UpdateState::Paused | UpdateState::RollbackPaused);
         let began = service.update_status().started_at().min(UnixTime::from_ns(service.spec_ns));
         findings
             .check(Violation::NeedlessPause)

@@ -48,7 +48,10 @@ impl Jobs {
         let requested = self.requests.get(&new.workload.service).copied().unwrap_or_default();
         let is_repeated = |old: &TaskProcess| {
             let is_known = self.successes.contains(&old.task().id) || old.task().id == new.task().id;
-            is_known && old.workload.spec == new.workload.spec && old.task().meta().created_at() >= requested
+            is_known
+                && new.task().job
+                && old.workload.spec == new.workload.spec
+                && old.task().meta().created_at() >= requested
         };
         let mut successes = earlier.iter().filter(|old| old.has_ended_as(End::Succeeded) && old.slot() == new.slot());
         findings.check(Violation::RepeatedJob).require(!successes.any(is_repeated), new);

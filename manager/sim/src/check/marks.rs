@@ -83,7 +83,11 @@ pub(super) fn observe(view: ClusterView<'_>, findings: &mut Findings) {
             UpdateState::RollbackStarted => findings.mark_if(service.failed_revision != 0, Mark::RollbackByPolicy),
             UpdateState::RollbackCompleted => findings.mark(Mark::RollbackCompleted),
             UpdateState::RollbackPaused => findings.mark(Mark::RollbackPaused),
-            UpdateState::Unknown | UpdateState::Updating | UpdateState::Paused => {}
+            UpdateState::Unknown
+            | UpdateState::Updating
+            | UpdateState::Paused
+            | UpdateState::Blocked
+            | UpdateState::RollbackBlocked => {}
         }
     }
     let mut deployments = view.state.stacks().flat_map(|stack| &stack.deployments);

@@ -11,9 +11,9 @@ use super::{ClusterView, Exemption, Findings, Mark, Violation};
 use crate::world::{End, TaskProcess};
 
 const DEFAULT_DELAY: Duration = Duration::from_secs(5);
-/// The pause after each of several short runs in a row, as the documentation has it. The last one stays.
+/// The pause after each of several failures in a row, as the documentation has it. The last one stays.
 const BACK_OFF_MS: [u64; 9] = [0, 0, 500, 1000, 2000, 4000, 8000, 16_000, 30_000];
-/// A longer run ends the back-off.
+/// A longer run is followed by no back-off.
 const SHORT_RUN: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
@@ -161,8 +161,9 @@ fn expectation(policy: &RestartPolicy, series: &[&TaskProcess], slack: Duration,
         return Expected::Either;
     }
     findings.mark_if(series.len() > limit, Mark::AttemptLeftWindow);
-    let short_runs = series.iter().take_while(|process| run_time(process) < SHORT_RUN).count();
-    let back_off = Duration::from_millis(BACK_OFF_MS[short_runs.clamp(1, BACK_OFF_MS.len()) - 1]);
+    let failures = series.iter().take_while(|process| !has_done_its_work(process)).count();
+    let step = if run_time(series[0]) < SHORT_RUN { failures.clamp(1, BACK_OFF_MS.len()) - 1 } else { 0 };
+    let back_off = Duration::from_millis(BACK_OFF_MS[step]);
     findings.mark_if(back_off > delay_of(policy), Mark::BackOff);
     Expected::Restart { delay: delay_of(policy), back_off }
 }
@@ -190,6 +191,11 @@ fn is_attempt(attempt: &TaskProcess, service: &Service, view: ClusterView<'_>) -
             && other.started < attempt.started
             && (other.runs() || other.has_ended_after(attempt.started))
     })
+}
+
+/// A server that exits leaves its clients without an answer, whatever its exit code is.
+fn has_done_its_work(process: &TaskProcess) -> bool {
+    process.has_ended_as(End::Succeeded) && !process.workload.has_port() && !process.workload.is_broken()
 }
 
 fn has_ended_by_itself(process: &TaskProcess) -> bool {

@@ -133,6 +133,7 @@ fn has_worked(service: &Service, view: ClusterView<'_>) -> bool {
     let verifies_spec = |process: &&TaskProcess| match process.end {
         _ if service.is_job() => process.has_ended_as(End::Succeeded),
         _ if process.workload.is_broken() => false,
+        Some((_, End::Succeeded)) => true,
         Some((end, _)) => process.serves_from().is_some_and(|from| end.since(from) >= MIN_SERVICE),
         None => process.serves(view.now),
     };

@@ -102,7 +102,7 @@ pub(super) fn is_withdrawn(task: &Task) -> bool {
 }
 
 pub(super) fn is_rolling_back(service: &Service) -> bool {
-    matches!(service.update_status().state(), UpdateState::RollbackStarted | UpdateState::RollbackPaused)
+    matches!(service.update_status().state().for_clients(), UpdateState::RollbackStarted | UpdateState::RollbackPaused)
 }
 
 /// The configuration with which the tasks of a service are replaced now, with Docker's defaults.

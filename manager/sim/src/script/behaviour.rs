@@ -24,6 +24,10 @@ pub(crate) enum Behaviour {
     CrashesLate,
     /// Exits with 0 after some work.
     Finishes,
+    /// Exits with 0 at once, as without a command.
+    Quits,
+    /// Works on a queue for two seconds, and then exits with 0 by design.
+    Worker,
     /// Never opens its port.
     Closed,
     /// Behind a host name, answers each request with 500.

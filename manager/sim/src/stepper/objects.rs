@@ -142,6 +142,10 @@ impl Stepper {
 
     /// Without `verified`, so that the results of two calls are equal if the same tasks serve.
     pub fn ready(&self, service: &str) -> Vec<Task> {
-        self.tasks(service).into_iter().filter(Task::is_ready).map(|task| Task { verified: false, ..task }).collect()
+        self.tasks(service)
+            .into_iter()
+            .filter(Task::is_ready)
+            .map(|task| Task { health: 0, health_ns: 0, ..task })
+            .collect()
     }
 }

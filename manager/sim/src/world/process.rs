@@ -98,6 +98,8 @@ impl Workload {
     pub(crate) fn is_broken(&self) -> bool {
         match self.program {
             Behaviour::Missing | Behaviour::Exits | Behaviour::CrashesEarly => true,
+            Behaviour::Quits => !self.task.job,
+            Behaviour::Worker => self.has_port(),
             Behaviour::Closed => self.has_port(),
             Behaviour::Errors => self.is_routed(),
             Behaviour::Good | Behaviour::Slow | Behaviour::Large | Behaviour::Warming => false,
@@ -182,6 +184,8 @@ impl TaskProcess {
         let (millis, end) = match self.workload.program {
             _ if self.workload.spec.one_off.is_some() => return None,
             Behaviour::Exits => (50, End::Crashed),
+            Behaviour::Quits => (50, End::Succeeded),
+            Behaviour::Worker => (2000, End::Succeeded),
             Behaviour::CrashesEarly => (2000, End::Crashed),
             Behaviour::CrashesLate => (45_000, End::Crashed),
             Behaviour::Slow if self.task().job => (20_000, End::Succeeded),

@@ -531,10 +531,10 @@ fn causes_come_first_and_what_suffers_is_below_them() {
 #[test]
 fn a_crash_loop_is_named_while_its_task_runs_and_until_it_has_lasted() {
     // How long each task runs, and how many ended tasks the cluster keeps.
-    for (seconds, history, over_after) in [(2, 5, 15), (2, 0, 60), (90, 5, 200)] {
+    for (seconds, history, over_after) in [(2, 5, 15), (2, 0, 15), (90, 5, 200)] {
         let mut w = cluster();
         w.change_cluster(|cluster| cluster.spec.as_mut().unwrap().task_history_limit = Some(history));
-        for round in 0..2 {
+        for round in 0..3 {
             w.rest(2 * seconds);
             assert!(status(&w).is_empty(), "{round} ends are no loop");
             w.fail(&live(&w, "db").id);

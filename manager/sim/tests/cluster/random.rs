@@ -42,7 +42,7 @@ world.slow_balancers.remove(&format!("node{node}"));
             prop_assert_eq!(ready.len() as u64, expected, "{}: {:#?}", &service.id, world.tasks(&service.id));
             let status = service.update_status.clone().unwrap_or_default();
             prop_assert!(!matches!(status.state(), UpdateState::Updating | UpdateState::RollbackStarted), "{:?}", status);
-            if !matches!(status.state(), UpdateState::Paused | UpdateState::RollbackPaused) {
+            if !matches!(status.state().for_clients(), UpdateState::Paused | UpdateState::RollbackPaused) {
                 for task in &ready {
                     let run = world.state.spec_of(task).unwrap();
                     prop_assert_eq!(&run.container, &spec.task().container);

@@ -28,7 +28,7 @@ fn updated(w: &Stepper) -> usize {
 }
 
 fn state(w: &Stepper) -> UpdateState {
-    w.service("web").update_status().state()
+    w.service("web").update_status().state().for_clients()
 }
 
 /// The tasks of `web` that its progress names, each with its reason.

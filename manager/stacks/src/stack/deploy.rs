@@ -10,21 +10,21 @@ use skep_domain::verification::is_available;
 use skep_domain::{defaults, services};
 use skep_plan::images::requests;
 use skep_plan::orchestrate::settle::{JOB_TIMEOUT, STOP_TIMEOUT};
-use skep_plan::progress::change::STALL_TIMEOUT;
+use skep_plan::verdict::{Change, STALL_TIMEOUT, StartStage, Verdict};
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{
-    DependencyCondition, DeploymentResult, HandoverPreparation, ImageRequest, Service, ServiceSpec, Stack,
+    DependencyCondition, DeploymentResult, HandoverPreparation, HealthState, ImageRequest, Service, ServiceSpec, Stack,
     StackDeployment, StackObject, StackObjectKind as Kind, StackService, StackStep, StackWork, TaskState,
 };
 use skep_state::State;
 
 use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
+use super::failure::{self, DeploymentFailure, ServiceVerdict};
 use super::routes::{self, RouteVerdict};
 use super::takeover::FormerWriter;
 use super::times::RoundTimes;
-use super::verdict::{self, DeploymentFailure, Verdict, VerdictContext};
 use super::{content, history, jobs, monitoring};
 
 /// The most nodes that get the images of a service in advance. The stack stores their ids.
@@ -82,7 +82,7 @@ pub(super) fn advance(
 fn is_caused_by_image(state: &State, work: &StackWork, failure: &DeploymentFailure) -> bool {
     let lacks_image = failure.task.as_ref().and_then(|id| state.task(id)).is_some_and(|task| {
         // The task of a job is usually not prepared in advance, so a node that does not get its image rejects it.
-        task.image_pull_failed
+        task.health() == HealthState::ImageUnavailable
             || task.observed() == TaskState::Preparing
             || task.job && task.observed() == TaskState::Rejected
     });
@@ -116,10 +116,7 @@ fn take_steps(
         is_automatic_revision: history::is_automatic_revision(deployment),
     };
     let timeout = Some(duration(deployment.timeout_ns)).filter(|timeout| !timeout.is_zero());
-    let judge = |state: &State, step: &StackStep| {
-        let service = state.service(ServiceId::new(&step.service_id)).unwrap_or_default();
-        verdict::of(state, &service, VerdictContext::of_step(step, timeout, times))
-    };
+    let judge = |state: &State, step: &StackStep| verdict_of_step(state, step, timeout, times);
     for note in jobs::failed_runs(&batch.state, stack, deployment.started_at()) {
         history::list(&mut deployment.notes, &note);
     }
@@ -204,14 +201,26 @@ fn take_steps(
     }
     for verdict in verdicts.values() {
         match verdict {
-            Verdict::Ready { .. } | Verdict::Converging { .. } => {}
-            Verdict::Incomplete(text) => history::list(&mut deployment.problems, text),
-            Verdict::FailingChecks(failure) | Verdict::Failed(failure) => {
+            Verdict::Succeeded { .. } | Verdict::Pending { .. } => {}
+            Verdict::Incomplete(failure) | Verdict::Unconfirmed(failure) | Verdict::Failed(failure) => {
                 history::list(&mut deployment.problems, &failure.cause);
             }
         }
     }
     Ok(())
+}
+
+fn verdict_of_step(state: &State, step: &StackStep, timeout: Option<Duration>, times: RoundTimes) -> ServiceVerdict {
+    let service = state.service(ServiceId::new(&step.service_id)).unwrap_or_default();
+    let change = Change {
+        made_at: UnixTime::from_ns(step.applied_ns),
+        revision: Some(step.service_revision),
+        affects_service: step.is_changed,
+        timeout,
+        waits_from: times.elected_at,
+        reported_until: times.reported_until,
+    };
+    failure::verdict(state, &service, change, times.now)
 }
 
 /// The step of a service that has just got its specification.
@@ -318,7 +327,7 @@ fn removal_deadline(state: &State, stack: &str, removals: &[StackObject], times:
 
 /// Fails if a service has failed that the deployment has changed. Another one that fails does not prevent deployments:
 /// it is a problem in the result.
-fn check_failures(steps: &[StackStep], verdicts: &BTreeMap<String, Verdict>) -> Result<(), Halt> {
+fn check_failures(steps: &[StackStep], verdicts: &BTreeMap<String, ServiceVerdict>) -> Result<(), Halt> {
     let mut changed = steps.iter().filter(|step| step.is_changed).filter_map(|step| verdicts.get(&step.name));
     changed.try_for_each(|verdict| match verdict {
         Verdict::Failed(failure) => Err(Halt::Failed(failure.clone())),
@@ -331,10 +340,10 @@ fn check_failures(steps: &[StackStep], verdicts: &BTreeMap<String, Verdict>) -> 
 fn require_passing_checks(
     deployment: &mut StackDeployment,
     steps: &[StackStep],
-    verdicts: &BTreeMap<String, Verdict>,
+    verdicts: &BTreeMap<String, ServiceVerdict>,
 ) -> Result<(), Halt> {
     for step in steps.iter().filter(|step| step.is_changed) {
-        if let Some(Verdict::FailingChecks(failure)) = verdicts.get(&step.name) {
+        if let Some(Verdict::Unconfirmed(failure)) = verdicts.get(&step.name) {
             deployment.keeps_failure = true;
             let advice = "not rolled back, because it may just be slow to start; deploy again when it responds";
             history::list(&mut deployment.problems, advice);
@@ -346,31 +355,46 @@ fn require_passing_checks(
 
 /// Whether the dependencies of a service allow its step. `is_strict`: a condition that will never hold fails the
 /// deployment.
-fn is_due(service: &StackService, verdicts: &BTreeMap<String, Verdict>, is_strict: bool) -> Result<bool, Halt> {
+fn is_due(service: &StackService, verdicts: &BTreeMap<String, ServiceVerdict>, is_strict: bool) -> Result<bool, Halt> {
     let mut is_due = true;
     for dependency in &service.depends_on {
         let (name, other) = (service.name(), &dependency.service);
-        let unmet = |failure: DeploymentFailure| {
-            let cause = format!("service {name} depends on {other}: {}", failure.cause);
-            if is_strict { Err(Halt::Failed(DeploymentFailure { cause, ..failure })) } else { Ok(true) }
+        let Some(verdict) = verdicts.get(other) else {
+            is_due = false;
+            continue;
         };
-        let because = |cause: String| unmet(DeploymentFailure { cause, service: other.clone(), task: None });
-        is_due &= match (verdicts.get(other), dependency.condition()) {
-            (None, _) => false,
-            (Some(Verdict::Converging { has_started, .. }), DependencyCondition::Started) => *has_started,
-            (Some(Verdict::Converging { is_healthy, .. }), DependencyCondition::Healthy) => *is_healthy,
-            (Some(Verdict::Converging { .. }), DependencyCondition::Completed) => false,
-            (Some(_), DependencyCondition::Started) => true,
-            (Some(Verdict::Failed(failure)), _)
-            | (Some(Verdict::FailingChecks(failure)), DependencyCondition::Completed) => unmet(failure.clone())?,
-            (Some(Verdict::Incomplete(text)), DependencyCondition::Completed) => because(text.clone())?,
-            (Some(Verdict::Ready { has_ended: true }), DependencyCondition::Healthy) => because(format!(
-                "service {other} is not healthy: its tasks exited, and its restart policy does not restart them"
-            ))?,
-            (Some(Verdict::Ready { .. } | Verdict::Incomplete(_) | Verdict::FailingChecks(_)), _) => true,
-        };
+        match is_met(dependency.condition(), other, verdict) {
+            Ok(is_met) => is_due &= is_met,
+            Err(failure) if is_strict => {
+                let cause = format!("service {name} depends on {other}: {}", failure.cause);
+                return Err(Halt::Failed(DeploymentFailure { cause, ..failure }));
+            }
+            Err(_) => {}
+        }
     }
     Ok(is_due)
+}
+
+/// Whether the service with this name meets a condition now. Fails if it never will.
+fn is_met(condition: DependencyCondition, name: &str, verdict: &ServiceVerdict) -> Result<bool, DeploymentFailure> {
+    use DependencyCondition::{Completed, Healthy, Started};
+    match (condition, verdict) {
+        (Started, Verdict::Pending { stage, .. }) => Ok(*stage >= StartStage::Started),
+        (Healthy, Verdict::Pending { stage, .. }) => Ok(*stage == StartStage::Ready),
+        (Completed, Verdict::Pending { .. }) => Ok(false),
+        (Healthy, Verdict::Succeeded { has_ended: true }) => Err(DeploymentFailure {
+            cause: format!(
+                "service {name} is not healthy: its tasks exited, and its restart policy does not restart them"
+            ),
+            service: name.to_owned(),
+            task: None,
+        }),
+        (Healthy | Completed, Verdict::Failed(failure))
+        | (Completed, Verdict::Incomplete(failure) | Verdict::Unconfirmed(failure)) => Err(failure.clone()),
+        (Started, _)
+        | (Healthy, Verdict::Incomplete(_) | Verdict::Unconfirmed(_))
+        | (Healthy | Completed, Verdict::Succeeded { .. }) => Ok(true),
+    }
 }
 
 /// Reacts to what others have done to the service of a step since the last round.

@@ -23,7 +23,7 @@
 //!    the stack, so a new leader continues, and a change by a user is noticed. A step waits for a job that it would
 //!    interrupt (`manager/stacks/src/stack/jobs.rs`). A new task counts as working only up to the last heartbeats of
 //!    the nodes.
-//! 4. Each service gets a verdict within a limited time (`manager/stacks/src/stack/verdict.rs`). The command that
+//! 4. Each service gets a verdict within a limited time (`manager/plan/src/verdict/mod.rs`). The command that
 //!    records a failure also stores the rollback: a revision with the content of the last good one
 //!    (`manager/stacks/src/stack/history.rs`).
 //! 5. A failure in the next five minutes still counts against the revision (`manager/stacks/src/stack/monitoring.rs`).
@@ -36,6 +36,7 @@ mod content;
 mod deploy;
 mod document;
 mod error;
+mod failure;
 mod feasibility;
 mod followed_images;
 mod history;
@@ -48,7 +49,6 @@ mod routes;
 pub mod source;
 mod takeover;
 mod times;
-mod verdict;
 mod view;
 
 use skep_plan::secret_versions::STAGING_TIME;

@@ -1,20 +1,38 @@
-//! Monitors a revision for some minutes after its deployment, because many faults need time or clients to show.
+//! Monitors a revision for five minutes after its deployment, because many faults need time or clients to show.
 //!
-//! A failure counts against the revision unless something else explains it: a user who kills a task, a node that fails,
-//! or the outage of a service nearby, such as its database.
+//! ```text
+//! deployed ──► monitored ── five minutes ──► good
+//!                  └─ an incident that no outage explains ──► failed late
+//! ```
+//!
+//! | [`Incident`] | in | counts from |
+//! |---|---|---|
+//! | a new task has [failed late](HealthState::FailedLate) | a monitored service | 5 s later, for a minute |
+//! | the kernel has killed a process of a new task for memory | a monitored service | at once |
+//! | most requests fail, and did not before | any service of the stack with a host name | 10 s later |
+//!
+//! A service is *monitored* for five minutes after the deployment that changed it, also if other revisions follow. The
+//! outage of another service explains an incident, until a minute after its end:
+//!
+//! | the other service | explains |
+//! |---|---|
+//! | is monitored too, and has no data | failing requests, if it failed after its deployment |
+//! | is in the stack, or shares a network with a monitored service | any incident, if it was down since the start |
+//!
+//! The first row explains no crash, so that two services with the same bad image do not excuse each other.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_domain::facts::{are_credible, failed_requests, has_memory_kill};
+use skep_domain::facts::{FailedRequests, are_credible, failed_requests, has_memory_kill};
 use skep_domain::services;
 use skep_domain::verification::{MEMORY_KILL, is_available};
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, Stack, StackDeployment, StackStep, Task};
+use skep_proto::v1::{HealthState, Service, Stack, StackDeployment, StackStep, Task};
 use skep_state::State;
 
-use super::verdict::{DeploymentFailure, with_error};
+use super::failure::DeploymentFailure;
 
 /// How long a revision is monitored.
 pub const MONITORING_PERIOD: Duration = Duration::from_mins(5);
@@ -27,125 +45,185 @@ const DELAY: Duration = Duration::from_secs(5);
 const AFTERMATH: Duration = Duration::from_secs(60);
 /// A router ends its report if no request has failed for this time.
 const REPORT_LIFETIME: Duration = Duration::from_mins(3);
-/// The exit codes after `SIGKILL` and `SIGTERM`.
-const KILLED: [i32; 2] = [137, 143];
 
-/// A failure, and a time at which it has surely happened, or later.
-type Incident = (DeploymentFailure, UnixTime);
+/// A service that a deployment has changed less than five minutes ago.
+struct Monitored<'a> {
+    service: Arc<Service>,
+    deployment: &'a StackDeployment,
+}
+
+/// Something that counts against a revision, unless an outage explains it.
+struct Incident<'a> {
+    kind: IncidentKind,
+    failure: DeploymentFailure,
+    /// It has happened at this time or later.
+    at: UnixTime,
+    /// The deployment that gets the blame.
+    deployment: &'a StackDeployment,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum IncidentKind {
+    Task,
+    Requests,
+}
 
 /// The failure of a stack whose newest revision is monitored, and the number of the revision that has caused it. That
 /// is an earlier one if the newest has followed within its five minutes, and has not changed the service again.
 pub(super) fn failure(state: &State, stack: &Stack, now: UnixTime) -> Option<(DeploymentFailure, u64)> {
-    let monitored = monitored_services(state, stack, now);
-    let is_unexplained = |(failure, at): &Incident, revision: &StackDeployment| {
-        let networks = || monitored.iter().flat_map(|(service, _)| &service.spec().task().networks);
-        let is_near = |other: &Service| {
-            let shares_network =
-                |target| other.spec().task().networks.iter().any(|attachment| attachment.target == target);
-            services::stack_of(other) == Some(&stack.id) || networks().any(|own| shares_network(own.target.as_str()))
-        };
-        let explains = |other: &Service| match monitored.iter().find(|(service, _)| service.id == other.id) {
-            // It has not stopped for its update. Two services with the same bad image must not excuse each other.
-            Some((_, by)) if !has_data(other) => {
-                failure.task.is_none() && had_outage(state, other, UnixTime::from_ns(by.ended_ns), *at)
-            }
-            _ => is_near(other) && had_outage(state, other, revision.started_at(), *at),
-        };
-        !state.services().any(|other| !other.is_job() && other.name() != failure.service && explains(other))
+    let monitored: Vec<_> = stack.work().steps.iter().filter_map(|step| monitored(state, stack, step, now)).collect();
+    let mut incidents: Vec<_> = monitored.iter().flat_map(|one| task_incidents(state, one, now)).collect();
+    if let Some(newest) = monitored.iter().map(|one| one.deployment).max_by_key(|deployment| deployment.number) {
+        incidents.extend(request_incidents(state, stack, newest, now));
+    }
+    for incident in incidents {
+        if !state.services().any(|other| explains(state, stack, &monitored, other, &incident)) {
+            return Some((incident.failure, incident.deployment.number));
+        }
+    }
+    None
+}
+
+/// The service of a step, if it is monitored.
+fn monitored<'a>(state: &State, stack: &'a Stack, step: &StackStep, now: UnixTime) -> Option<Monitored<'a>> {
+    let service = state.service(ServiceId::new(&step.service_id))?;
+    let deployment = if step.is_changed {
+        stack.newest()?
+    } else {
+        stack.deployment(service.stack_revision).filter(|earlier| is_in_monitoring_period(earlier, now))?
     };
-    let of_tasks = monitored.iter().find_map(|(service, revision)| {
-        let killed = memory_kill(state, service, revision.started_at()).map(|failure| (failure, now));
-        let mut incidents = crashes(state, service, revision.started_at(), now).chain(killed);
-        incidents.find(|incident| is_unexplained(incident, revision)).map(|(failure, _)| (failure, revision.number))
-    });
-    of_tasks.or_else(|| {
-        let revision = monitored.iter().map(|(_, revision)| *revision).max_by_key(|revision| revision.number)?;
-        // Any service of the stack counts, because an unchanged web server may pass its requests to a changed one.
-        let own = state
-            .routed_services()
-            .filter(|service| !service.removing && services::stack_of(service) == Some(&stack.id));
-        let mut incidents = own.filter_map(|service| failing_requests(state, service, revision.started_at(), now));
-        incidents.find(|incident| is_unexplained(incident, revision)).map(|(failure, _)| (failure, revision.number))
-    })
+    let was_changed_by_user = service.spec_ns > deployment.ended_ns;
+    if service.removing || service.is_job() || was_changed_by_user {
+        return None;
+    }
+    Some(Monitored { service, deployment })
 }
 
-/// The services that a deployment has changed less than five minutes ago, each with that deployment.
-fn monitored_services<'a>(state: &State, stack: &'a Stack, now: UnixTime) -> Vec<(Arc<Service>, &'a StackDeployment)> {
-    let monitored = |step: &StackStep| {
-        let service =
-            state.service(ServiceId::new(&step.service_id)).filter(|service| !service.removing && !service.is_job())?;
-        let is_recent = |deployment: &&StackDeployment| {
-            deployment.is_good()
-                && deployment.undoes == 0
-                && now < UnixTime::from_ns(deployment.ended_ns) + MONITORING_PERIOD
-        };
-        let revision =
-            if step.is_changed { stack.newest() } else { stack.deployment(service.stack_revision).filter(is_recent) }?;
-        // Otherwise a user has given it other tasks since.
-        (service.spec_ns <= revision.ended_ns).then_some((service, revision))
-    };
-    stack.work().steps.iter().filter_map(monitored).collect()
+fn is_in_monitoring_period(deployment: &StackDeployment, now: UnixTime) -> bool {
+    deployment.is_good() && deployment.undoes == 0 && now < deployment.ended_at() + MONITORING_PERIOD
 }
 
-fn has_data(service: &Service) -> bool {
-    service.spec().task().container().exclusive_mounts().next().is_some()
-}
-
-fn is_new(service: &Service, task: &Task, since: UnixTime) -> bool {
-    task.spec_version == service.spec_version && task.meta().created_at() >= since
-}
-
-fn of_task(state: &State, service: &Service, task: &Task, error: &str) -> DeploymentFailure {
-    let name = service.name();
-    let cause = format!("service {name} failed: {}", with_error(state, service, task, error));
-    DeploymentFailure { cause, service: name.to_owned(), task: Some(task.id().to_owned()) }
-}
-
-/// The tasks that have failed after they were verified. The deployment has judged the others.
-fn crashes(state: &State, service: &Service, since: UnixTime, now: UnixTime) -> impl Iterator<Item = Incident> {
-    let tasks = state.failed_tasks(service.id()).filter(move |task| {
-        let container = task.status().container.as_ref();
-        let is_killed = container.is_some_and(|status| KILLED.contains(&status.exit_code) && !status.oom_killed);
-        let is_own_fault = task.verified && task.deregistered_version == 0 && (!is_killed || task.was_unhealthy);
-        is_own_fault
-            && is_new(service, task, since)
-            && (DELAY..AFTERMATH).contains(&now.since(task.meta().updated_at()))
-    });
-    tasks.map(move |task| (of_task(state, service, task, task.error()), task.meta().updated_at()))
+/// The deployment has judged the tasks that failed before their verification.
+fn task_incidents<'a>(state: &State, monitored: &Monitored<'a>, now: UnixTime) -> Vec<Incident<'a>> {
+    let (service, deployment) = (&*monitored.service, monitored.deployment);
+    let incident = |failure, at| Incident { kind: IncidentKind::Task, failure, at, deployment };
+    let mut incidents = Vec::new();
+    for task in state.failed_tasks(service.id()) {
+        let ended_at = task.meta().updated_at();
+        let is_due = (DELAY..AFTERMATH).contains(&now.since(ended_at));
+        if task.health() == HealthState::FailedLate && is_new(service, task, deployment.started_at()) && is_due {
+            incidents
+                .push(incident(DeploymentFailure::of_task(state, service, "failed", task, task.error()), ended_at));
+        }
+    }
+    incidents.extend(memory_kill(state, service, deployment.started_at()).map(|failure| incident(failure, now)));
+    incidents
 }
 
 /// A task from after `since` that runs on without one of its processes.
 pub(super) fn memory_kill(state: &State, service: &Service, since: UnixTime) -> Option<DeploymentFailure> {
     let mut tasks = state.tasks_of_service(service.id());
     let task = tasks.find(|task| task.is_ready() && is_new(service, task, since) && has_memory_kill(state, task))?;
-    Some(of_task(state, service, task, MEMORY_KILL))
+    Some(DeploymentFailure::of_task(state, service, "failed", task, MEMORY_KILL))
 }
 
-/// Finds that most requests of a service fail, and did not before `since`.
-fn failing_requests(state: &State, service: &Service, since: UnixTime, now: UnixTime) -> Option<Incident> {
-    let reports = failed_requests(state)
-        .filter(|report| report.fault.service_id == service.id && report.fault.task_id.is_empty());
+fn is_new(service: &Service, task: &Task, since: UnixTime) -> bool {
+    task.spec_version == service.spec_version && task.meta().created_at() >= since
+}
+
+/// Any service of the stack counts, because an unchanged web server may pass its requests to a changed one.
+fn request_incidents<'a>(
+    state: &State,
+    stack: &Stack,
+    deployment: &'a StackDeployment,
+    now: UnixTime,
+) -> Vec<Incident<'a>> {
+    let mut incidents = Vec::new();
+    for service in state.routed_services().filter(|service| !service.removing && is_in(stack, service)) {
+        let Some(report) = first_new_report(state, service, deployment.started_at(), now) else { continue };
+        let cause = format!("{} to service {} {}", report.requests(), service.name(), report.outcome());
+        incidents.push(Incident {
+            kind: IncidentKind::Requests,
+            failure: DeploymentFailure { cause, service: service.name().to_owned(), task: None },
+            at: report.since.max(now - REPORT_LIFETIME),
+            deployment,
+        });
+    }
+    incidents
+}
+
+/// The first report that most requests of a service fail, if they did not before `since`.
+fn first_new_report<'a>(
+    state: &'a State,
+    service: &Service,
+    since: UnixTime,
+    now: UnixTime,
+) -> Option<FailedRequests<'a>> {
+    let is_due = |report: &FailedRequests<'_>| {
+        let is_about_service = report.fault.service_id == service.id && report.fault.task_id.is_empty();
+        is_about_service && now.since(report.since) >= 2 * DELAY
+    };
     // Old tasks answer all clients during the canary phase, unless they had to stop first. And reports take a moment.
-    let exposed = if has_data(service) { since } else { since + DELAY };
+    let exposed_at = if has_data(service) { since } else { since + DELAY };
     let (new, old): (Vec<_>, Vec<_>) =
-        reports.filter(|report| now.since(report.since) >= 2 * DELAY).partition(|report| report.began() > exposed);
+        failed_requests(state).filter(is_due).partition(|report| report.began() > exposed_at);
     let runs_task = |node: &NodeId| {
         state.tasks_of_service(service.id()).any(|task| task.is_ready() && task.node_id() == Some(node))
     };
-    let is_new = are_credible(state, &new, runs_task) && !are_credible(state, &old, runs_task);
-    let first = new.iter().min_by_key(|report| report.since).filter(|_| is_new)?;
-    let cause = format!("{} to service {} {}", first.requests(), service.name(), first.outcome());
-    let failure = DeploymentFailure { cause, service: service.name().to_owned(), task: None };
-    Some((failure, first.since.max(now - REPORT_LIFETIME)))
+    if are_credible(state, &old, runs_task) || !are_credible(state, &new, runs_task) {
+        return None;
+    }
+    new.into_iter().min_by_key(|report| report.since)
 }
 
-/// Whether a service has no task that works, or had none shortly before `at`. `since`: the start of the deployment.
+/// Whether an outage of `other` explains an incident.
+fn explains(
+    state: &State,
+    stack: &Stack,
+    monitored: &[Monitored<'_>],
+    other: &Service,
+    incident: &Incident<'_>,
+) -> bool {
+    if other.is_job() || other.name() == incident.failure.service {
+        return false;
+    }
+    // A service with data has to stop for its update, so it is treated like one that the deployment has not changed.
+    if let Some(changed) = monitored.iter().find(|one| one.service.id == other.id && !has_data(other)) {
+        return incident.kind == IncidentKind::Requests
+            && had_outage(state, other, changed.deployment.ended_at(), incident.at);
+    }
+    let is_near = is_in(stack, other) || monitored.iter().any(|one| share_network(&one.service, other));
+    is_near && had_outage(state, other, incident.deployment.started_at(), incident.at)
+}
+
+/// Whether a service has no task that works, or has come back after `since` and shortly before `at`.
 fn had_outage(state: &State, service: &Service, since: UnixTime, at: UnixTime) -> bool {
-    let mut tasks =
-        state.tasks_of_service(service.id()).filter(|task| task.in_service() && !task.is_prepared()).peekable();
-    if tasks.peek().is_none() {
+    let tasks = state.tasks_of_service(service.id()).filter(|task| task.in_service() && !task.is_prepared());
+    let tasks: Vec<&Task> = tasks.map(Arc::as_ref).collect();
+    if tasks.is_empty() {
+        // It may have been scaled to 0 long ago.
         return service.meta().updated_at() + AFTERMATH > since;
     }
-    let working = tasks.filter(|task| is_available(state, task) && !task.has_failed_check());
-    working.map(|task| task.serving_since()).min().is_none_or(|back| back > since && at < back + AFTERMATH)
+    // A worker that exits by design would otherwise excuse every failure of its stack.
+    if tasks.iter().any(|task| task.continues_work() && task.is_healthy()) {
+        return false;
+    }
+    let working = tasks.into_iter().filter(|task| is_available(state, task) && !task.has_failed_check());
+    match working.map(Task::serving_since).min() {
+        Some(back) => since < back && at < back + AFTERMATH,
+        None => true,
+    }
+}
+
+fn is_in(stack: &Stack, service: &Service) -> bool {
+    services::stack_of(service) == Some(&stack.id)
+}
+
+fn share_network(one: &Service, other: &Service) -> bool {
+    let is_used_by_other = |target: &str| other.spec().task().networks.iter().any(|network| network.target == target);
+    one.spec().task().networks.iter().any(|network| is_used_by_other(&network.target))
+}
+
+fn has_data(service: &Service) -> bool {
+    service.spec().task().container().exclusive_mounts().next().is_some()
 }

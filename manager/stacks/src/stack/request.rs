@@ -2,6 +2,7 @@
 
 use prost::Message;
 use skep_admission::access::{Permit, Right, quotas};
+use skep_plan::verdict::{Change, Verdict};
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
@@ -14,8 +15,8 @@ use skep_state::State;
 use super::apply::Goal;
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::error::{Error, check_name};
+use super::failure;
 use super::preview::{self, Preview};
-use super::verdict::{self, Verdict, VerdictContext};
 use super::{content, document, feasibility, followed_images, history, source, takeover};
 
 /// The most characters of the note of a revision: it is one line in the history.
@@ -361,17 +362,18 @@ fn repetition(
 fn problems(state: &State, content: &StackRevision, now: UnixTime) -> Vec<String> {
     let mut problems = Vec::new();
     for service in content.services.iter().filter_map(|service| content::service(state, service.name())) {
-        match verdict::of(state, &service, VerdictContext::of_present(now)) {
-            Verdict::Ready { .. } => {}
-            Verdict::Converging { .. } => {
+        match failure::verdict(state, &service, Change::none(now), now) {
+            Verdict::Succeeded { .. } => {}
+            Verdict::Pending { .. } => {
                 let ServiceProgress { running, wanted, .. } = skep_plan::progress::of(state, &service);
                 if running < wanted {
                     let text = format!("service {} is still starting ({running}/{wanted} running)", service.name());
                     history::list(&mut problems, &text);
                 }
             }
-            Verdict::Incomplete(text) => history::list(&mut problems, &text),
-            Verdict::FailingChecks(failure) | Verdict::Failed(failure) => history::list(&mut problems, &failure.cause),
+            Verdict::Incomplete(failure) | Verdict::Unconfirmed(failure) | Verdict::Failed(failure) => {
+                history::list(&mut problems, &failure.cause);
+            }
         }
     }
     problems

@@ -14,6 +14,7 @@ use skep_proto::v1::{
 
 use super::{CommandContext, in_use, invalid, not_found, refuse};
 use crate::change::{Change, Value};
+use crate::health;
 use crate::index::{ingress_ports, node_addresses, service_addresses, task_addresses};
 use crate::subnet::subnets_of;
 use crate::tables::records::Tabled;
@@ -119,6 +120,7 @@ impl State {
         self.check_addresses(KIND, &service.id, service_addresses(service), &Owner::Service(id.clone()))?;
         let meta = with_spec(now, meta, old.as_ref().is_some_and(|old| old.spec == service.spec));
         let mut new = Service { meta, ..service.clone() };
+        new.convert_from_wire_6();
         // A step of autoscaling changes the specification within its revision.
         let same_revision =
             old.as_ref().filter(|old| old.spec == service.spec || old.scaling_steps != service.scaling_steps);
@@ -246,7 +248,9 @@ impl State {
             self.check_addresses(KIND, &task.id, task_addresses(task), &Owner::Task(task.id().to_owned()))?;
         }
         self.check_writer(old.as_deref(), task)?;
-        let new = Arc::new(Task { meta, ..task.clone() });
+        let mut new = Task { meta, ..task.clone() };
+        health::initialize(&mut new);
+        let new = Arc::new(new);
         self.insert_task(Arc::clone(&new));
         Ok(change(KIND, &task.id, old.map(Value::Task), Value::Task(new)))
     }

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use skep_proto::id::NodeId;
-use skep_proto::v1::{ObjectKind, Refusal, Task, TaskChange, TaskState};
+use skep_proto::v1::{HealthState, ObjectKind, Refusal, Task, TaskChange, TaskState};
 
 use super::put::change;
 use super::{CommandContext, invalid, not_found};
 use crate::change::{Change, Value};
+use crate::health;
 use crate::index::task_addresses;
 use crate::tables::{Owner, State};
 
@@ -51,17 +52,17 @@ impl State {
             }
         }
         new.failure_reason = wanted.failure_reason.clone().or(new.failure_reason);
-        record_evidence(&old, &mut new, now);
+        record_placement(&old, &mut new, now);
         new.withdrawn |= wanted.withdraw;
         if wanted.deregister && old.deregistered_version == 0 {
             new.deregistered_version = now.index;
             new.deregistered_ns = now.at.as_ns();
         }
-        // Clients do not see the verification, so it leaves the version and the time of the last change as they are.
-        let (is_changed, is_verified) = (new != *old, wanted.verified && !new.verified && new.is_ready());
-        new.verified |= is_verified;
-        new.failure_reason.take_if(|_| new.verified);
-        if !is_changed && !is_verified {
+        // Clients do not see the health, so it leaves the version and the time of the last change as they are.
+        let is_changed = new != *old;
+        let result = if wanted.verified { Some(HealthState::Verified) } else { wanted.health.map(|_| wanted.health()) };
+        health::update(&old, &mut new, result, now.at);
+        if !is_changed && new.health == old.health {
             return Ok(None);
         }
         self.check_writer(Some(&old), &new)?;
@@ -74,29 +75,11 @@ impl State {
     }
 }
 
-/// Keeps what a new status or failure reason shows about a task, and what later ones would hide.
-fn record_evidence(old: &Task, new: &mut Task, now: CommandContext) {
-    if (&old.status, &old.failure_reason) == (&new.status, &new.failure_reason) {
-        return;
-    }
-    // It has served since before verification was stored.
-    new.verified |= old.counts_as_running() && old.serving_ns == 0;
-    new.image_pull_failed = old.is_prepared() && new.has_failed();
-    if new.is_prepared()
-        && new.occupies_node()
-        && !old.occupies_node()
-        && let Some(replaces) = &mut new.replaces
-    {
+/// Notes when a prepared task gets its node. Its time for the pull begins then.
+fn record_placement(old: &Task, new: &mut Task, now: CommandContext) {
+    let is_placed = new.is_prepared() && new.occupies_node() && !old.occupies_node();
+    if let Some(replaces) = new.replaces.as_mut().filter(|_| is_placed) {
         replaces.placed_ns = now.at.as_ns();
-    }
-    new.was_unhealthy |= new.status().unhealthy;
-    new.failed_check = new.status().failed_check().map(Into::into);
-    if new.reported_failed_check() != old.reported_failed_check() {
-        new.failed_check_ns = now.at.as_ns();
-    }
-    let has_recovered = old.has_failed_check() && !new.has_failed_check();
-    if !new.verified && new.counts_as_running() && (!old.counts_as_running() || has_recovered) {
-        new.serving_ns = now.at.as_ns();
     }
 }
 
@@ -106,9 +89,9 @@ fn check_reporter(wanted: &TaskChange, node_id: Option<&NodeId>) -> Result<(), R
         let message = format!("node {} reports on a task that it was not given", wanted.reporter_node_id);
         return Err(invalid(KIND, &wanted.id, message));
     }
-    let decides =
-        wanted.desired_state.is_some() || wanted.deregister || wanted.verified || wanted.withdraw || wanted.wait != 0;
-    if decides || wanted.failure_reason.is_some() || wanted.node_id.is_some() || !wanted.networks.is_empty() {
+    let decides = wanted.desired_state.is_some() || wanted.deregister || wanted.withdraw || wanted.wait != 0;
+    let judges = wanted.verified || wanted.health.is_some() || wanted.failure_reason.is_some();
+    if decides || judges || wanted.node_id.is_some() || !wanted.networks.is_empty() {
         return Err(invalid(KIND, &wanted.id, "a worker's report carries a status and nothing else"));
     }
     Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_common::labels::Period;
 use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::counts::TaskCounts;
-use skep_domain::verification::{self, is_available};
+use skep_domain::verification::is_available;
 use skep_plan::orchestrate::handover;
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{
@@ -109,8 +109,7 @@ impl ExaminedService<'_> {
     /// A rollout that runs, with a new task that it waits for because it has a failed check.
     fn updating(&self, predicate: &str) -> Finding {
         let mut tasks = self.state.tasks_of_service(self.service.id());
-        let Some(task) = tasks.find(|task| task.in_service() && !verification::serves(task) && task.has_failed_check())
-        else {
+        let Some(task) = tasks.find(|task| task.in_service() && !task.serves() && task.has_failed_check()) else {
             return self.finding(ConditionKind::Updating, predicate).notice();
         };
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use skep_common::phrases::NON_ZERO_EXIT;
 use skep_domain::constraint::Class;
+use skep_domain::crash_loop;
 use skep_domain::nodes::{is_lost, node_problem};
 use skep_domain::rollout::Rollout;
 use skep_domain::round::slot_key::SlotKey;
 use skep_domain::services::slots::is_live;
 use skep_domain::verification::{is_available, shown_state};
-use skep_plan::orchestrate::restart::{SHORT_RUN, delay_if_allowed, run_time};
+use skep_plan::orchestrate::restart::is_final;
 use skep_plan::progress::{failed_to_start, long_delay, requirements};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, RestartCondition, Task, TaskState};
@@ -20,12 +21,6 @@ use super::examined::ExaminedService;
 use crate::conditions::finding::{Finding, FindingId, explained};
 use crate::conditions::subjects::{node_name, task_name};
 
-/// So many consecutive ends in a slot are a crash loop. One end may be an accident.
-const LOOP_ENDS: usize = 2;
-/// A task that has run for longer did not end as part of a loop.
-const LOOP_RUN: Duration = Duration::from_secs(600);
-/// A loop is over when a task has run twice as long as those before it, and at least for this time.
-const MIN_RECOVERY: Duration = Duration::from_secs(10);
 /// How long a task may wait for a node while nothing is missing: a successor waits for the end of its predecessor.
 const PLACEMENT_GRACE: Duration = Duration::from_secs(10);
 /// How long the task of an update or a job may take to start. It may have to fetch a large image.
@@ -70,19 +65,6 @@ impl<'a> SlotHistory<'a> {
             ended,
             attempts: None,
         }
-    }
-
-    /// The live task, and the number of consecutive ends before it, unless it has run long enough to end the loop.
-    fn crash_loop(&self, now: UnixTime) -> Option<(&'a Task, usize)> {
-        let live = self.live?;
-        let history = live.history();
-        let kept = self.ended.iter().take_while(|task| run_time(task) < LOOP_RUN).count();
-        // The cluster may keep no ended tasks, but each task counts the short runs before it.
-        let ends = kept.min(usize::try_from(history.restarts).unwrap_or(usize::MAX)).max(history.short_runs as usize);
-        let longest = self.ended.iter().take(LOOP_ENDS).map(|task| run_time(task)).max();
-        let recovery = longest.map_or(SHORT_RUN, |longest| (longest * 2).max(MIN_RECOVERY));
-        let is_over = live.counts_as_running() && now.since(live.meta().updated_at()) >= recovery;
-        (ends >= LOOP_ENDS && !is_over).then_some((live, ends))
     }
 }
 
@@ -141,9 +123,7 @@ impl ExaminedService<'_> {
     /// The last task of a slot, if the restart policy allows no other one. The policy also applies after a reboot of
     /// its node.
     fn final_task<'t>(&self, slot: &SlotHistory<'t>) -> Option<&'t Task> {
-        let last = slot.newest.filter(|task| task.deregistered_version == 0 && slot.live.is_none())?;
-        let has_ended = last.observed().is_terminal();
-        (has_ended && delay_if_allowed(self.service.spec().task().restart(), last).is_none()).then_some(last)
+        slot.newest.filter(|task| slot.live.is_none() && is_final(self.service, task))
     }
 
     /// A job with a schedule has a list of runs for this.
@@ -212,12 +192,13 @@ impl ExaminedService<'_> {
     }
 
     fn crash_loop(&self, slot: &SlotHistory<'_>) -> Option<Finding> {
-        let (live, ends) = slot.crash_loop(self.now).filter(|(live, _)| !is_lost(self.state, live))?;
+        let live = slot.live.filter(|task| crash_loop::is_looping(task, self.now) && !is_lost(self.state, task))?;
+        let ends = live.history().failures as usize;
         let last = slot.ended.first().copied();
         let (error, verb) = match last {
             Some(task) if task.observed() == TaskState::Complete => ("exited with code 0".to_owned(), "logs"),
             Some(task) => (task.status().error.clone(), "failures"),
-            None => (self.error_since(self.now - LOOP_RUN), "failures"),
+            None => (self.error_since(self.now - crash_loop::STABLE_RUN), "failures"),
         };
         let place = last.map(|task| format!(", last on {}", node_name(self.state, task))).unwrap_or_default();
         let predicate = match last.filter(|task| failed_to_start(task)) {
@@ -226,7 +207,7 @@ impl ExaminedService<'_> {
         };
         // The oldest tasks of a long loop are reaped.
         let oldest_kept = slot.ended.iter().take(ends).next_back().map(|task| task.status().at());
-        let recorded = Some(live.history().first_short_run_at()).filter(|at| *at != UnixTime::EPOCH);
+        let recorded = Some(live.history().first_failure_at()).filter(|at| *at != UnixTime::EPOCH);
         let since = oldest_kept.into_iter().chain(recorded).min().unwrap_or(UnixTime::EPOCH);
         let found = self.finding(ConditionKind::CrashLoop, &explained(&predicate, &error));
         let found =
@@ -249,12 +230,14 @@ impl ExaminedService<'_> {
     fn missing(&self, slots: &[SlotHistory<'_>]) -> Option<Finding> {
         let finished =
             slots.iter().filter_map(|slot| self.final_task(slot)).filter(|task| task.slot != 0).count() as u64;
-        let is_short = self.counts.running + finished < self.counts.desired;
-        let is_expected = self.service.is_job() || (self.is_updating() && !self.is_out());
-        let absent =
-            slots.iter().filter_map(|slot| Some((slot, slot.live.filter(|task| !is_available(self.state, task))?)));
         let is_overdue =
             |task: &Task| self.cause_on_node(task).is_some() || self.now.since(start_of(task)) > START_GRACE;
+        let is_resting = |task: &Task| task.is_between_runs() && !is_overdue(task);
+        let resting = slots.iter().filter(|slot| slot.live.is_some_and(is_resting)).count() as u64;
+        let is_short = self.counts.running + finished + resting < self.counts.desired;
+        let is_expected = self.service.is_job() || (self.is_updating() && !self.is_out());
+        let is_absent = |task: &&Task| !is_available(self.state, task) && !is_resting(task);
+        let absent = slots.iter().filter_map(|slot| Some((slot, slot.live.filter(is_absent)?)));
         let worst = absent.min_by_key(|(slot, task)| (!is_overdue(task), slot.ended.is_empty()));
         if !worst.is_some_and(|(_, task)| is_overdue(task)) && (is_expected || !is_short) {
             return None;

@@ -1,0 +1,37 @@
+//! The one definition of a crash loop: the last three tasks of a slot have failed, and the present one has not run for
+//! twice as long as its predecessor. Restart delays, budgets, verdicts and conditions all ask here.
+//!
+//! Each task stores the count, so it does not depend on how many ended tasks the cluster keeps.
+
+use std::time::Duration;
+
+use skep_proto::time::{UnixTime, duration};
+use skep_proto::v1::{HealthState, Task, TaskState};
+
+/// The number of consecutive failures in a crash loop. The first ones may only show that a dependency was not ready.
+pub const FAILURES: u32 = 3;
+/// A verified task that ran for this time has ended any loop before it.
+pub const STABLE_RUN: Duration = Duration::from_mins(10);
+/// The shortest run that ends a loop.
+const MIN_RECOVERY: Duration = Duration::from_secs(10);
+
+/// Whether the slot of a task that has not ended is in a crash loop.
+pub fn is_looping(task: &Task, now: UnixTime) -> bool {
+    let history = task.history();
+    let recovery = duration(history.last_run_ns).saturating_mul(2).clamp(MIN_RECOVERY, STABLE_RUN);
+    let has_recovered = task.counts_as_running() && now.since(task.serving_since()) >= recovery;
+    history.failures >= FAILURES && !has_recovered
+}
+
+/// The number of consecutive failures in a slot, up to and including a task that has ended by itself. An exit with 0 is
+/// a failure too, unless the task has [completed](HealthState::Completed) its work.
+pub fn failures_until(ended: &Task) -> u32 {
+    let exited_early = ended.observed() == TaskState::Complete && ended.health() != HealthState::Completed;
+    let was_stable = ended.is_verified() && run_time(ended) >= STABLE_RUN;
+    if (ended.has_failed() || exited_early) && !was_stable { ended.history().failures.saturating_add(1) } else { 0 }
+}
+
+/// How long a task that ended was running or being started.
+pub fn run_time(ended: &Task) -> Duration {
+    ended.meta().updated_at().since(ended.meta().created_at().max(ended.not_before()))
+}

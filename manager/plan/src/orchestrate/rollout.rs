@@ -1,0 +1,253 @@
+//! Takes a rollout from state to state. It reads the stored health of the new tasks, and has no timeouts for them.
+//!
+//! Each slot has one [`Outcome`], and the first row that applies decides:
+//!
+//! | from | if | to |
+//! |---|---|---|
+//! | `Running`, `Blocked` | a node can't get the image, or too many slots have failed | `Paused`, or a rollback |
+//! | `Done` | a slot is outdated | `Running` |
+//! | `Blocked` | a successor has got a node, or no slot needs one any more | `Running` |
+//! | `Running` | a slot is in progress, or a blocked one is about to get room or a failover | stays |
+//! | `Running` | a blocked slot is still outdated, or all slots are blocked | `Blocked` |
+//! | `Running` | otherwise | `Done` |
+//!
+//! `max_failure_ratio` says how many failed slots are too many, and `failure_action` what follows; with `continue`, no
+//! number is. A rollback is a rollout that begins in `Running`. Only a user ends `Paused`.
+
+use std::time::Duration;
+
+use skep_admission::access::revoked;
+use skep_admission::validate;
+use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE};
+use skep_domain::nodes::is_lost;
+use skep_domain::rollout::{self, Rollout};
+use skep_domain::round::draft::Draft;
+use skep_domain::services::slots::{Slot, SlotState, Slots};
+use skep_domain::services::target::Target;
+use skep_domain::tags::attempts;
+use skep_domain::verification::{self, IMAGE_TIMEOUT};
+use skep_domain::{defaults, volumes};
+use skep_proto::formats;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{FailureAction, HealthState, ReplacementCause, Service, Task};
+
+use super::budget::failure;
+use super::step::awaits_other_order;
+use crate::schedule::{self, MAX_FORECASTS};
+
+/// How often a service checks whether others have left the room that it waits for.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a rollout has achieved in a slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    InProgress,
+    /// Its new task is verified, and the rollout waits until this time for the end of the old one.
+    OldTaskStopping(UnixTime),
+    /// It has a verified task with the new specification, or needs none.
+    Updated,
+    /// A new task has failed.
+    Failed,
+    /// Its new task has no node, or one that is down or does not report.
+    Blocked,
+}
+
+/// The service with the next state of its rollout. `None`: the state stays.
+pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> Option<Service> {
+    let (state, now) = (Rollout::of(target.service), draft.now);
+    if state.is_active()
+        && let Some(task) = intolerable_failure(target, slots)
+    {
+        return Some(after_failure(target, task, now));
+    }
+    match state {
+        Rollout::Done => begin(target, slots, now),
+        Rollout::Blocked => can_resume(target, slots, now).then(|| enter(target, Rollout::Running, "", now)),
+        Rollout::Running => end(draft, target, slots),
+        Rollout::Paused => None,
+    }
+}
+
+/// Checks the service again in the next round, and soon.
+pub(super) fn poll(draft: &mut Draft<'_>) {
+    draft.revisit();
+    draft.wake_at(draft.now + POLL_INTERVAL);
+}
+
+/// The service in another state. `details` continue "update paused".
+fn enter(target: &Target<'_>, state: Rollout, details: &str, now: UnixTime) -> Service {
+    let mut status = state.status(target.service, details, now);
+    if target.state.cluster().is_some_and(|cluster| cluster.wire_version < formats::BLOCKED_ROLLOUTS) {
+        status.convert_to_wire_6();
+    }
+    Service { update_status: Some(status), ..target.service.clone() }
+}
+
+fn begin(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Option<Service> {
+    let service = target.service;
+    if !slots.values().any(|slot| needs_update(target, slot)) {
+        let forgets_placements =
+            !service.former_placements.is_empty() && !slots.values().any(|slot| is_outdated(target, slot));
+        return forgets_placements.then(|| Service { former_placements: Vec::new(), ..service.clone() });
+    }
+    let mut next = enter(target, Rollout::Running, "", now);
+    if let Some(previous) = next.history.first_mut() {
+        let mut tasks = slots.values().flat_map(|slot| &slot.tasks);
+        previous.was_down = !tasks.any(|task| task.is_verified() || task.serves());
+    }
+    Some(next)
+}
+
+fn can_resume(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> bool {
+    let has_placed_successor = |slot: &Slot<'_>| {
+        let is_placed = |new: &Task| new.replaces().cause() == ReplacementCause::Update && new.occupies_node();
+        slot.successor.is_some_and(is_placed) && needs_update(target, slot) && blocked_task(target, slot, now).is_none()
+    };
+    !is_unfinished(target, slots, now) || slots.values().any(has_placed_successor)
+}
+
+fn end(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> Option<Service> {
+    let (now, mut failed) = (draft.now, 0);
+    for slot in slots.values() {
+        match outcome(target, slot, now) {
+            Outcome::InProgress => return None,
+            Outcome::OldTaskStopping(until) => {
+                draft.wake_at(until);
+                return None;
+            }
+            Outcome::Failed => failed += 1,
+            Outcome::Updated | Outcome::Blocked => {}
+        }
+    }
+    let blocked: Vec<&Task> = slots.values().filter_map(|slot| blocked_task(target, slot, now)).collect();
+    if blocked.iter().take(MAX_FORECASTS).any(|task| schedule::runs_soon(target.state, task)) {
+        poll(draft);
+        return None;
+    }
+    let tasks = format!("{} new {}", blocked.len(), if blocked.len() == 1 { "task" } else { "tasks" });
+    let (state, details) = match (blocked.len(), failed) {
+        (0, 0) => (Rollout::Done, String::new()),
+        (0, _) => (Rollout::Done, format!(", but {failed} of {} new tasks failed", slots.len())),
+        _ if is_unfinished(target, slots, now) => {
+            (Rollout::Blocked, format!(": no suitable node for {tasks}; it resumes when one is available"))
+        }
+        _ => (Rollout::Done, format!(", but {tasks} could not be scheduled at that time")),
+    };
+    Some(enter(target, state, &details, now))
+}
+
+fn outcome(target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Outcome {
+    if failure(target, slot).is_some() {
+        return Outcome::Failed;
+    }
+    if let Some(task) = blocked_task(target, slot, now) {
+        let gets_replaced = target.is_outdated(task) || awaits_other_order(target, task);
+        return if gets_replaced { Outcome::InProgress } else { Outcome::Blocked };
+    }
+    let works = slot.current.map_or(slot.state == SlotState::Done, Task::is_healthy);
+    if !works || slot.successor.is_some() || is_outdated(target, slot) {
+        return Outcome::InProgress;
+    }
+    // Clients expect the old version to be gone. But one long request must not delay the result.
+    let stopping = slot.stopping.iter().filter(|old| !is_lost(target.state, old));
+    let until = stopping.map(|old| old.deregistered_at() + defaults::MONITOR).max();
+    until.filter(|until| now < *until).map_or(Outcome::Updated, Outcome::OldTaskStopping)
+}
+
+/// Whether a slot waits for its update, or nothing has shown that the specification works: no new task has a node.
+fn is_unfinished(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> bool {
+    let are_all_blocked = !slots.is_empty() && slots.values().all(|slot| blocked_task(target, slot, now).is_some());
+    are_all_blocked || slots.values().any(|slot| needs_update(target, slot))
+}
+
+/// Whether a slot is outdated, and has not had its turn.
+fn needs_update(target: &Target<'_>, slot: &Slot<'_>) -> bool {
+    is_outdated(target, slot) && failure(target, slot).is_none()
+}
+
+fn is_outdated(target: &Target<'_>, slot: &Slot<'_>) -> bool {
+    // A slot between two tasks counts too, unless a rollout of this specification has ended without it.
+    let has_ended = Rollout::of(target.service) == Rollout::Done && target.service.update_status.is_some();
+    let last = || slot.last().filter(|last| slot.is_filled() || last.in_service() || !has_ended);
+    slot.current.or_else(last).is_some_and(|task| target.is_outdated(task))
+}
+
+/// The newest task of a slot, if it has no node, or one that is down or silent for good.
+fn blocked_task<'a>(target: &Target<'_>, slot: &Slot<'a>, now: UnixTime) -> Option<&'a Task> {
+    let task = slot.successor.or(slot.current)?;
+    let is_unreported = verification::silence_deadline(target.state, target.service, task).is_some_and(|at| at <= now);
+    (task.is_blocked() || is_lost(target.state, task) || is_unreported).then_some(task)
+}
+
+/// The task that makes the rollout fail, if its policy does not tolerate the failures so far.
+fn intolerable_failure<'a>(target: &Target<'_>, slots: &Slots<'a>) -> Option<&'a Task> {
+    let failed: Vec<&Task> = slots.values().filter_map(|slot| failed_task(target, slot)).collect();
+    // No policy tolerates this: the old task still serves, and the rollout would end without replacing it.
+    if let Some(task) = failed.iter().find(|task| task.health() == HealthState::ImageUnavailable) {
+        return Some(task);
+    }
+    let config = rollout::config(target.service);
+    #[expect(clippy::cast_precision_loss, reason = "a ratio of counts far below 2^52")]
+    let ratio = failed.len() as f64 / slots.len() as f64;
+    let is_tolerated = ratio <= config.max_failure_ratio || config.failure_action() == FailureAction::Continue;
+    failed.last().copied().filter(|_| !is_tolerated)
+}
+
+/// The task that explains why a slot has failed in this rollout. The cluster may have removed the one that failed.
+fn failed_task<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
+    let (newest, _) = failure(target, slot)?;
+    let has_failed = |task: &&Task| task.spec_version == newest.spec_version && task.health().is_failure();
+    slot.tasks.iter().copied().rfind(has_failed).or(Some(newest))
+}
+
+/// The service, rolled back or paused because of this task.
+fn after_failure(target: &Target<'_>, task: &Task, now: UnixTime) -> Service {
+    let cause = cause(target, task);
+    let paused = || enter(target, Rollout::Paused, &format!(" {cause}"), now);
+    let mut next = rolled_back(target, &cause, now).unwrap_or_else(paused);
+    if task.health() == HealthState::ImageUnavailable {
+        next.followed_tag = attempts::after_missing_image(target.service, now);
+    }
+    next
+}
+
+/// The text that continues "update paused".
+fn cause(target: &Target<'_>, task: &Task) -> String {
+    let error = task.error().trim_start_matches("task: ");
+    match task.health() {
+        HealthState::ImageUnavailable => {
+            let node = target.state.node_of(task).map(|node| node.name().to_owned()).unwrap_or_default();
+            let minutes = IMAGE_TIMEOUT.as_secs() / 60;
+            let timed_out = format!("the pull timed out after {minutes} minutes; see the log of that node");
+            format!("{DUE_TO_MISSING_IMAGE} {node}: {}", if task.has_failed() { error } else { &timed_out })
+        }
+        HealthState::ChecksFailed => format!("{DUE_TO_FAILED_TASK} {}: {error}", task.id),
+        _ => format!("{DUE_TO_FAILED_TASK} {}", task.id),
+    }
+}
+
+/// The service with its previous specification, if its policy asks for that after a failure.
+fn rolled_back(target: &Target<'_>, cause: &str, now: UnixTime) -> Option<Service> {
+    let Target { state, service, .. } = *target;
+    let is_wanted =
+        rollout::config(service).failure_action() == FailureAction::Rollback && !rollout::is_rollback(service);
+    let previous = service.previous_spec.as_ref().filter(|spec| {
+        is_wanted && revoked::check(state, spec).is_ok() && state.check_references(service.id(), spec.task()).is_ok()
+    })?;
+    let mut previous = previous.clone();
+    volumes::stay_with_data(state, service.spec(), &mut previous);
+    let status = rollout::new_rollback(format!("update rolled back {cause}"), now);
+    let mut history = validate::history(service);
+    history.first_mut()?.result = Some(status.clone());
+    Some(Service {
+        revision: service.revision + 1,
+        history,
+        spec: Some(previous),
+        previous_spec: None,
+        previous_spec_version: service.spec_version,
+        update_status: Some(status),
+        failed_revision: service.revision,
+        changed_by: rollout::MANAGERS.to_owned(),
+        ..service.clone()
+    })
+}
