@@ -470,9 +470,10 @@ pub fn nodes(draft: &mut Draft<'_>, nodes: &mut DirtyObjects<Node>, pools: &mut 
                 Some(NodeAttachment { network_id: network.to_string(), address })
             })
             .collect();
-        let detach_network_ids: Vec<String> = has.difference(&wanted).map(ToString::to_string).collect();
-        if wanted.difference(&has).next().is_some() || !detach_network_ids.is_empty() {
-            // Try again: the managers' log may refuse the change, or an address may become free.
+        let unused = has.difference(&wanted).filter(|network| !awaits_successor(&view, &node, network));
+        let detach_network_ids: Vec<String> = unused.map(ToString::to_string).collect();
+        if wanted != has {
+            // Try again: the managers' log may refuse the change, an address may become free, or a wait may end.
             nodes.keep(node.id().to_owned());
         }
         if !attachments.is_empty() || !detach_network_ids.is_empty() {
@@ -484,4 +485,18 @@ pub fn nodes(draft: &mut Draft<'_>, nodes: &mut DirtyObjects<Node>, pools: &mut 
             });
         }
     }
+}
+
+/// Whether the successor of a task that has ended on a node waits for its restart delay or for a move. It may have to
+/// return there, so no other node must get that node's address.
+fn awaits_successor(state: &State, node: &Node, network: &NetworkId) -> bool {
+    let is_on_network = |task: &Task| task.networks.iter().any(|attachment| attachment.network_id() == network);
+    let starts_soon = |task: &Task| {
+        let is_pending = task.observed() == TaskState::Pending && !task.is_prepared();
+        is_pending && is_on_network(task) && (!task.is_blocked() || task.wait() == Wait::Move)
+    };
+    state.tasks_of_node(node.id()).filter(|ended| is_on_network(ended)).any(|ended| {
+        let mut slot = state.tasks_of_slot(ended.service_id(), ended.slot);
+        slot.any(|next| next.replaces().task_id == ended.id && starts_soon(next))
+    })
 }
