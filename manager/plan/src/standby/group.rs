@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_common::labels::Failover;
 use skep_domain::facts::{Taint, taint};
-use skep_domain::nodes::is_unreachable;
+use skep_domain::nodes::{is_unreachable, node_state};
 use skep_domain::rollout::Rollout;
 use skep_domain::volumes::eligibility::{Ineligible, require_eligible};
 use skep_domain::volumes::group::VolumeGroup;
@@ -15,7 +15,7 @@ use skep_domain::volumes::pair::{Pair, failover_of, is_reachable, unsupported_re
 use skep_domain::volumes::{self, Consumer, Mounters};
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Availability, MovePhase, Node, Standby, Volume, VolumeFacts, VolumeMove, VolumeState};
+use skep_proto::v1::{Availability, MovePhase, Node, NodeState, Standby, Volume, VolumeFacts, VolumeMove, VolumeState};
 use skep_state::State;
 
 use crate::moves;
@@ -210,7 +210,7 @@ impl<'a> StandbyGroup<'a> {
                 (true, true) => return None,
                 (true, false) => (UnixTime::from_ns(pair.standby.chosen_ns) + COPY_BACKOFF)
                     .max(pair.content_at().unwrap_or_default() + MAX_ABSENCE),
-                (false, _) => node.meta().updated_at() + MAX_ABSENCE,
+                (false, _) => absent_since(state, &node) + MAX_ABSENCE,
             };
             if due > now {
                 return Some(StandbyStep::Wait(Some(due)));
@@ -256,4 +256,11 @@ impl<'a> StandbyGroup<'a> {
         let record = VolumeMove { is_failover: true, ..moves::new_record(&new_id(), &node, now) };
         Some(StandbyStep::Move(Box::new(pair.promotion(record))))
     }
+}
+
+/// Since when a node has sent no heartbeats. One whose host is reachable was disconnected before it became down.
+fn absent_since(state: &State, node: &Node) -> UnixTime {
+    let was_disconnected = node_state(node) == NodeState::Down && !is_unreachable(node);
+    let cluster = state.cluster().filter(|_| was_disconnected);
+    node.meta().updated_at() - cluster.map_or(Duration::ZERO, |cluster| cluster.spec().disconnected_timeout())
 }
