@@ -26,6 +26,7 @@ pub enum Feature {
     Constraints,
     Global,
     Jobs,
+    Schedules,
     Stacks,
     Rollbacks,
     Removals,
@@ -77,7 +78,7 @@ const PROGRAMS: &Templates = &[
     (Feature::BrokenImages, "exits|exits|crashes-early|crashes-late|closed|missing"),
     (Feature::SlowImages, "slow|large"),
     (Feature::FailureRatios, "exits|crashes-early"),
-    (Feature::RestartLimits, "finishes|crashes-early"),
+    (Feature::RestartLimits, "finishes|worker|crashes-early"),
     (Feature::HostNames, "errors|broken-page|leaks|warming"),
 ];
 
@@ -110,6 +111,7 @@ const SERVICES: &Templates = &[
     (Feature::HostNames, "rpc replicas=2 host=name"),
     (Feature::Global, "agent replicas=global"),
     (Feature::Jobs, "batch job=1|batch job=3|batch job=global"),
+    (Feature::Schedules, "cron job=1 SCHEDULE|cron job=1 image=lengthy:1 SCHEDULE|cron job=global SCHEDULE"),
     (Feature::Autoscaling, "pool autoscale=1..4"),
 ];
 
@@ -130,8 +132,10 @@ const STEPS: &Templates = &[
     (Feature::FailureRatios, "update web IMAGE;run 1m|update web IMAGE;PAUSE;kill web 1;PAUSE;kill web 2"),
     (Feature::RollbackPolicies, "update web IMAGE;run 1m;rollback web;run 30s"),
     (Feature::RestartLimits, "kill SERVICE 1;run 10s;kill SERVICE 1;PAUSE;run 6s;kill SERVICE 1"),
+    (Feature::Schedules, "run 3m"),
     (Feature::Removals, "remove SERVICE|remove SERVICE;PAUSE;create DEFINITION"),
     (Feature::Scaling, "update web replicas=COUNT|update web replicas=COUNT|update web replicas=0"),
+    (Feature::Scaling, "update web replicas=5;PAUSE;update web replicas=COUNT|update shard replicas=COUNT"),
     (Feature::Autoscaling, "load pool 200;run 40s|load pool 200|load pool 10"),
     (Feature::Drains, "drain NODE|evacuate NODE|activate NODE|drain NODE;PAUSE;activate NODE"),
     (Feature::Drains, "update SERVICE IMAGE;run 3m;drain NODE|update SERVICE IMAGE;PAUSE;evacuate NODE"),
@@ -157,6 +161,8 @@ const STEPS: &Templates = &[
     (Feature::Latencies, "latency NODE LATENCY|peer-latency NODE LATENCY|latency NODE 7s;STEP;PAUSE;latency NODE 5ms"),
     (Feature::Clocks, "clock NODE 3s|clock NODE -3s|clock NODE 50s|clock NODE -50s"),
     (Feature::Pauses, "pause-daemon NODE;PAUSE;repair NODE|pause-machine NODE;PAUSE;repair NODE|pause-daemon NODE"),
+    (Feature::Standbys, "run 15s;LOSS primary:ledger;run 35s|run 15s;LOSS primary:ledger;PAUSE;repair primary:ledger"),
+    (Feature::Standbys, "run 15s;LOSS primary:ledger;run 95s|run 15s;LOSS standby:ledger;run 80s"),
     (Feature::FloatingIp, "nodes 1|partition NODE;PAUSE;repair NODE|lose-peers NODE;PAUSE|power-off NODE;run 30s"),
     (Feature::Paths, "block NODE PEER;run 20s|flap NODE PEER;run 1m|block NODE PEER;PAUSE;unblock NODE PEER;run 80s"),
     (Feature::Elections, "elect"),
@@ -239,6 +245,10 @@ impl Generator {
                 "COUNT" => self.expand("1|1|2|3|3|5"),
                 "VOLUME" => self.expand("data|data|data|shard-1|files"),
                 "WINDOW" => self.expand("4s|10s|20s|1m"),
+                "SCHEDULE" => {
+                    self.expand("schedule=skip|schedule=allow|schedule=replace|schedule=skip run-timeout=80s")
+                }
+                "LOSS" => self.expand("power-off|partition|stop-daemon"),
                 "PAUSE" => self.expand(PAUSES),
                 "LATENCY" => self.expand("5ms|40ms|40ms|200ms|200ms|1s|3s"),
                 // A standby's margin of one second in 15 is enough for a difference of 6 %.

@@ -8,7 +8,7 @@
 //! seed --generate--> script --> simulation --> violations --shrink--> a short script
 //!                                 |- managers   a log, its leader, and the requests of users
 //!                                 |- world      machines, disks, processes, clocks and networks
-//!                                 '- check      seven checkers
+//!                                 '- check      the promises, and how often each was checked
 //! ```
 //!
 //! Only [`generate`] uses random numbers, so a script always has the same outcome. [`script`] describes the language.

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use itertools::Itertools as _;
+use skep_proto::id::VolumeId;
 use skep_proto::time::{NS_PER_SECOND, UnixTime, duration};
 
 use crate::check::{Checkers, ClusterView, Coverage, Violation};
@@ -65,7 +67,7 @@ pub fn run(script: &str, options: RunOptions) -> Result<Outcome, script::Error> 
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let step = line.parse()?;
+        let step = simulation.with_node_names(line).parse()?;
         let result = catch_unwind(AssertUnwindSafe(|| simulation.take(&step)));
         let text = result.as_ref().err().map(|panic| panic_text(panic.as_ref())).unwrap_or_default();
         simulation.checkers.findings.check(Violation::Panic).require(result.is_ok(), text);
@@ -89,6 +91,18 @@ fn panic_text(panic: &(dyn Any + Send)) -> String {
 }
 
 impl Simulation {
+    /// Replaces the roles of nodes in a line by their names.
+    fn with_node_names(&self, line: &str) -> String {
+        let volume = |name| self.managers.log.state.volume(VolumeId::new(name));
+        let resolve = |word| match str::split_once(word, ':') {
+            Some(("primary", name)) => volume(name).map(|volume| volume.node_id.clone()),
+            Some(("standby", name)) => volume(name).and_then(|volume| Some(volume.standby.as_ref()?.node_id.clone())),
+            _ => None,
+        };
+        let name_of = |word| resolve(word).filter(|name| !name.is_empty()).unwrap_or_else(|| word.to_owned());
+        line.split_whitespace().map(name_of).join(" ")
+    }
+
     fn take(&mut self, step: &ScriptStep) -> Result<(), Refusal> {
         let now = self.now;
         self.checkers.before_step(step, ClusterView::new(&self.world, &self.managers, now));

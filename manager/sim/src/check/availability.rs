@@ -8,8 +8,8 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskState, UpdateOrder};
 
 use super::history::{History, REACTION_TIME, machine_fault};
-use super::view::{has_host_port, is_withdrawn, parallelism, tolerates_failures, update_config};
-use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use super::view::{has_host_port, has_limits, is_withdrawn, parallelism, tolerates_failures, update_config};
+use super::{ClusterView, Exemption, Findings, Mark, Violation, removals};
 use crate::managers::Commit;
 use crate::script::{Behaviour, ScriptStep};
 use crate::world::{End, SlotId, TaskProcess, reserved_memory};
@@ -73,15 +73,19 @@ impl Availability {
             if view.state.task(process.task().id()).is_some_and(|task| is_withdrawn(&task))
                 && self.withdrawn.insert(pid)
                 && let Some(service) = view.service_of(process)
-                && is_voluntary(process, service, history, view)
+                && is_voluntary(process, service, history, view.now)
             {
                 let was_changed = commit.proposed_at <= UnixTime::from_ns(service.revision_ns);
                 let exemption = machine_fault(service, view.now - REACTION_TIME, view)
                     .or(was_changed.then_some(Exemption::Request))
                     .or_else(|| history.node_update(service, commit.proposed_at, view))
                     .or_else(|| history.outage(process, view.now - REACTION_TIME));
-                let stop = Stop { pid, process, service, exemption };
-                self.gaps.extend(stop.check(history, view, findings));
+                if is_slot_needed(process, service, view) {
+                    let stop = Stop { pid, process, service, exemption };
+                    self.gaps.extend(stop.check(history, view, findings));
+                } else {
+                    removals::check_scale_down(process, service, exemption, view, findings);
+                }
             }
         }
     }
@@ -167,6 +171,7 @@ impl Stop<'_> {
         if !is_evicted && !is_moved {
             let is_early = placed_successors(process, view).any(|task| is_downloading(task, view));
             findings.check(Violation::StoppedBeforeImage).exempt_for(exemption).require(!is_early, process);
+            removals::check_replacement(process, service, exemption, history, view, findings);
         }
         if !is_evicted && must_start_first(process, service) {
             findings
@@ -259,13 +264,12 @@ pub(super) fn check_failover(history: &History, view: ClusterView<'_>, findings:
     }
 }
 
-/// Whether the managers knew that the process worked, and its service still needs the slot.
-fn is_voluntary(process: &TaskProcess, service: &Service, history: &History, view: ClusterView<'_>) -> bool {
-    process.serves(view.now - process.probe_time() - history.slack())
+/// Whether the managers knew that the process worked, and its service still wants processes.
+fn is_voluntary(process: &TaskProcess, service: &Service, history: &History, now: UnixTime) -> bool {
+    process.serves(now - process.probe_time() - history.slack())
         && process.workload.program.is_healthy()
         && !service.is_job()
         && service.yields_to.is_empty()
-        && is_slot_needed(process, service, view)
 }
 
 fn is_slot_needed(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
@@ -316,11 +320,8 @@ fn is_downloading(task: &Task, view: ClusterView<'_>) -> bool {
 
 /// Whether another node is allowed, and the task needs nothing that it could lack.
 fn fits_elsewhere(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
-    let spec = service.spec().task();
     process.task().spec_version == service.spec_version
         && view.allowed_nodes(service).next().is_some()
-        && (reserved_memory(spec), spec.placement().max_replicas) == (0, 0)
-        && spec.networks.is_empty()
-        && spec.container().mounts.is_empty()
+        && !has_limits(service)
         && process.task().host_ports.is_empty()
 }

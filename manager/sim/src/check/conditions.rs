@@ -4,6 +4,7 @@ use std::cell::LazyCell;
 use std::fmt::Display;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Condition, ConditionKind as Kind, RestartCondition, Service};
 
@@ -100,9 +101,12 @@ fn check_service(
         comparison.require_absent(has_shortage, format_args!("{name} is {kinds:?}, but all its tasks serve"));
     }
     let serving = view.world.processes_of(service).filter(|process| process.serves(view.now)).count();
+    // A slot is not missing while it waits for the next run of a program that exits by design.
     let may_finish = service.spec().task().restart().condition() != RestartCondition::Any;
-    let finished =
-        view.world.processes_of(service).filter(|process| may_finish && process.has_ended_as(End::Succeeded));
+    let has_finished =
+        |process: &&TaskProcess| process.has_ended_as(End::Succeeded) && (may_finish || !process.workload.has_port());
+    let newest = view.world.processes_of(service).collect_vec().into_iter().rev().unique_by(|process| process.slot());
+    let finished = newest.filter(has_finished);
     if serving + finished.count() < wanted {
         // Without clients, only the comparison with the former version could have shown errors.
         comparison.exemption = comparison.exemption.or_else(|| history.masked_errors(service, view));

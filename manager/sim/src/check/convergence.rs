@@ -9,7 +9,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateOrder, UpdateState};
 
 use super::history::{History, REACTION_TIME, is_fault_free};
-use super::view::{has_healthy_program, has_host_port, update_config, volume_of};
+use super::view::{has_healthy_program, has_host_port, is_scheduled, needs_room, update_config, volume_of};
 use super::{ClusterView, Exemption, Findings, Violation};
 use crate::managers::{Commit, Proposer};
 use crate::script::{MEMORY_BYTES, NETWORK};
@@ -80,6 +80,7 @@ pub(super) fn check(history: &History, view: ClusterView<'_>, findings: &mut Fin
     for process in view.world.running() {
         findings.check(Violation::SurplusTasks).require(!is_unwanted(process, view), process);
     }
+    view.services().for_each(|service| check_changes(service, history, view, findings));
     for service in view.services().filter(|service| should_work(service)) {
         let exemption = obstacle(service, history, view);
         let is_paused =
@@ -107,7 +108,7 @@ pub(super) fn check_plan(commit: &Commit, findings: &mut Findings) {
 }
 
 fn should_work(service: &Service) -> bool {
-    has_healthy_program(service) && service.yields_to.is_empty()
+    has_healthy_program(service) && service.yields_to.is_empty() && !is_scheduled(service)
 }
 
 /// What may prevent another task of the service now.
@@ -151,7 +152,6 @@ fn cause_of_failure(service: &Service, since: UnixTime, history: &History, view:
 /// Whether the room that a service has now may have become free while the managers decided.
 fn may_have_lacked_room(service: &Service, since: UnixTime, history: &History, view: ClusterView<'_>) -> bool {
     let task = service.spec().task();
-    let needs_room = reserved_memory(task) > 0 || has_host_port(service) || !task.networks.is_empty();
     let has_just_ended = |process: &TaskProcess| process.has_ended_after(view.now - history.slack());
     let is_unusable = |machine: &NodeMachine| {
         !is_fault_free(machine, since - REACTION_TIME)
@@ -160,7 +160,7 @@ fn may_have_lacked_room(service: &Service, since: UnixTime, history: &History, v
     };
     let suitable = view.allowed_nodes(service).filter(|node| has_room(service, node, view));
     let mut suitable = suitable.map(|node| &view.world.machines[node]);
-    (needs_room && view.world.processes.iter().any(has_just_ended))
+    (needs_room(service) && view.world.processes.iter().any(has_just_ended))
         || if volume_of(task).is_some() { suitable.any(is_unusable) } else { suitable.all(is_unusable) }
 }
 
@@ -187,11 +187,23 @@ fn check_service(service: &Service, exemption: Option<Exemption>, view: ClusterV
             .exempt_for(exemption)
             .require(running <= wanted, format_args!("{name} has {running} of {wanted} tasks"));
     }
+}
+
+/// A rollout ends whatever its version does, and a service yields only to one that has its volume.
+fn check_changes(service: &Service, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    let name = service.name();
     let is_updating = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted);
-    findings
-        .check(Violation::Endless)
-        .exempt_for(exemption)
-        .require(!is_updating && !service.rebalancing, format_args!("the replacement of the tasks of {name}"));
+    if service.yields_to.is_empty() {
+        findings
+            .check(Violation::Endless)
+            .exempt_for(history.data_fault(service, view))
+            .require(!is_updating && !service.rebalancing, format_args!("the replacement of the tasks of {name}"));
+    } else {
+        let volume = volume_of(service.spec().task());
+        let mut heirs = view.services().filter(|other| other.name() == service.yields_to);
+        let is_taken = heirs.any(|other| volume.is_some_and(|volume| view.mounts(other, volume)));
+        findings.check(Violation::Endless).require(is_taken, format_args!("the handover of {name}"));
+    }
 }
 
 /// Whether its service is gone, its node is drained, or no version of the service allows that node. A job may finish.

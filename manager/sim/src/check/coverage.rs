@@ -147,9 +147,9 @@ impl Counts {
 fn is_rare(check: Violation) -> bool {
     use Violation::{
         BrokenRestart, FalseLostWrites, ManualFailover, NeedlessFailover, NeedlessFence, NoStandbyFailover,
-        OutdatedFailover, Unfenced,
+        OutdatedFailover, RunOverlap, StandbyReplacement, Unfenced,
     };
     let needs_failover =
         [NeedlessFailover, ManualFailover, NoStandbyFailover, OutdatedFailover, FalseLostWrites, Unfenced];
-    needs_failover.contains(&check) || [BrokenRestart, NeedlessFence].contains(&check)
+    needs_failover.contains(&check) || [BrokenRestart, NeedlessFence, StandbyReplacement, RunOverlap].contains(&check)
 }

@@ -6,12 +6,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{NodeSpec, Service, Task, Volume};
+use skep_proto::v1::{Availability, Service, Task, Volume};
 
 use super::view::is_withdrawn;
 use super::{ClusterView, Exemption};
-use crate::script::{Behaviour, MachineEvent, ScriptStep, UserRequest};
-use crate::world::{NodeMachine, TaskProcess};
+use crate::script::{Behaviour, MachineEvent, ScriptStep};
+use crate::world::{MAX_NORMAL_LATENCY, NodeMachine, TaskProcess};
 
 /// For so long after a fault, the managers may act on what was true before it.
 pub(super) const REACTION_TIME: Duration = Duration::from_secs(5);
@@ -25,7 +25,8 @@ const FOREVER: UnixTime = UnixTime::from_ns(i64::MAX);
 
 #[derive(Default)]
 pub(super) struct History {
-    node_specs: BTreeMap<String, NodeSpec>,
+    /// The availability of each node, and the number of its labels.
+    node_specs: BTreeMap<String, (Availability, usize)>,
     /// By node: its availability or its labels changed.
     node_updates: LastTimes,
     /// By node.
@@ -65,9 +66,6 @@ impl History {
                     }
                 }
             }
-            ScriptStep::Request(UserRequest::Adopt(volume, _) | UserRequest::Recover(volume)) => {
-                self.data_faults.note(volume, now);
-            }
             ScriptStep::Restore => {
                 (self.restored, self.elected) = (now, now);
                 for name in view.world.machines.keys().flat_map(|node| volumes_on(node, view)) {
@@ -97,19 +95,22 @@ impl History {
     /// Notes what lasts for a time, or what the managers do later on behalf of a user.
     pub(super) fn observe(&mut self, view: ClusterView<'_>) {
         for node in view.state.nodes() {
-            if self.node_specs.get(&node.id) != Some(node.spec())
-                && self.node_specs.insert(node.id.clone(), node.spec().clone()).is_some()
-            {
+            let spec = (node.spec().availability(), node.spec().annotations().labels.len());
+            if self.node_specs.insert(node.id.clone(), spec).is_some_and(|former| former != spec) {
                 self.node_updates.note(&node.id, view.now);
             }
         }
         for machine in view.world.machines.values().filter(|machine| machine.disk.is_full) {
             self.full_disks.note(&machine.name, view.now);
         }
-        let normal = view.world.machines.values().filter(|machine| !machine.is_slow());
-        self.longest_latency = normal.map(|machine| machine.latency).fold(self.longest_latency, Ord::max);
+        let latencies = view.world.machines.values().map(|machine| machine.latency);
+        self.longest_latency =
+            latencies.filter(|latency| *latency <= MAX_NORMAL_LATENCY).fold(self.longest_latency, Ord::max);
         for volume in view.state.moving_volumes() {
             self.moves.note(volume.name(), view.now);
+            if volume.moving.as_ref().is_some_and(|record| record.adopt && !record.is_failover) {
+                self.data_faults.note(volume.name(), view.now);
+            }
         }
         for service in view.services().filter(|service| service.rebalancing) {
             self.rebalancings.note(&service.id, view.now);
@@ -147,6 +148,18 @@ impl History {
 
     pub(super) fn was_node_updated(&self, node: &str, since: UnixTime) -> bool {
         self.node_updates.is_since(node, since)
+    }
+
+    pub(super) fn was_any_node_updated(&self, since: UnixTime) -> bool {
+        self.node_updates.since(since).next().is_some()
+    }
+
+    pub(super) fn last_update_of(&self, node: &str) -> UnixTime {
+        self.node_updates.0.get(node).copied().unwrap_or_default()
+    }
+
+    pub(super) fn was_disk_full(&self, node: &str, since: UnixTime) -> bool {
+        self.full_disks.is_since(node, since)
     }
 
     pub(super) fn volume_move(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
@@ -216,9 +229,20 @@ pub(super) fn is_fault_free(machine: &NodeMachine, since: UnixTime) -> bool {
     machine.is_connected() && machine.last_event < since
 }
 
+/// Like [`is_fault_free`], but its connections to other nodes may be slow or broken.
+pub(super) fn is_under_control(machine: &NodeMachine, since: UnixTime) -> bool {
+    machine.is_connected() && machine.last_own_event < since
+}
+
 /// Whether a machine has had a fault while a service used it.
 pub(super) fn machine_fault(service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
-    let mut faulty = view.world.machines.values().filter(|machine| !is_fault_free(machine, since));
+    // Only copies of volumes travel between nodes.
+    let needs_peers = !service.spec().task().container().mounts.is_empty();
+    let is_faulty = |machine: &&NodeMachine| match needs_peers {
+        true => !is_fault_free(machine, since),
+        false => !is_under_control(machine, since),
+    };
+    let mut faulty = view.world.machines.values().filter(is_faulty);
     faulty.any(|machine| uses_node(service, &machine.name, since, view)).then_some(Exemption::MachineFault)
 }
 

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools as _;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::TaskState;
 use skep_proto::v1::service_spec::Mode;
+use skep_proto::v1::{Service, TaskState};
 
 use super::history::{History, REACTION_TIME, machine_fault};
-use super::view::is_withdrawn;
+use super::view::{is_scheduled, is_withdrawn, overlap_of};
 use super::{ClusterView, Exemption, Findings, Violation};
-use crate::script::{ScriptStep, UserRequest};
+use crate::script::{Overlap, ScriptStep, UserRequest};
 use crate::world::{End, TaskProcess};
 
 #[derive(Default)]
@@ -41,8 +41,21 @@ impl Jobs {
         self.successes.extend(complete.map(|task| task.id.clone()));
     }
 
-    pub(super) fn check_start(&self, new: &TaskProcess, earlier: &[TaskProcess], findings: &mut Findings) {
-        if !new.task().job {
+    pub(super) fn check_start(
+        &self,
+        new: &TaskProcess,
+        earlier: &[TaskProcess],
+        history: &History,
+        view: ClusterView<'_>,
+        findings: &mut Findings,
+    ) {
+        if new.workload.spec.one_off.is_some() {
+            // Its command may have had an effect, whatever its end was.
+            let is_first = earlier.iter().all(|old| old.task().service_id != new.task().service_id);
+            let exemption = history.restore(UnixTime::EPOCH);
+            return findings.check(Violation::RepeatedJob).exempt_for(exemption).require(is_first, new);
+        }
+        if !new.task().job || view.service_of(new).is_none_or(is_scheduled) {
             return;
         }
         let requested = self.requests.get(&new.workload.service).copied().unwrap_or_default();
@@ -60,7 +73,8 @@ impl Jobs {
 
 /// Tasks of an earlier run count, too: two versions of a migration must not work at the same time.
 pub(super) fn check_concurrency(new: &TaskProcess, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
-    let Some(service) = view.service_of(new) else { return };
+    let may_overlap = |service: &&Service| overlap_of(service) == Some(Overlap::Allow);
+    let Some(service) = view.service_of(new).filter(|service| !may_overlap(service)) else { return };
     let Some(Mode::ReplicatedJob(job)) = service.spec().mode else { return };
     let running = view.world.processes_of(service).filter(|process| process.runs()).collect_vec();
     let since = running.iter().map(|process| process.started).fold(view.now, Ord::min) - REACTION_TIME;

@@ -28,6 +28,9 @@ pub(crate) enum Mark {
     /// A task was restarted more often than its limit, because earlier restarts had left the window.
     AttemptLeftWindow,
     SuccessNotRestarted,
+    RunSkipped,
+    RunReplaced,
+    RunTimedOut,
     Eviction,
     Rebalancing,
     Canary,
@@ -37,6 +40,9 @@ pub(crate) enum Mark {
     Adoption,
     /// The primary of a volume with a manual failover was lost for long.
     ManualStandbyWaits,
+    StandbyReplaced,
+    /// A failover began because only the daemon of the primary was away.
+    FailoverOfDaemon,
     FailoverCompleted,
     /// The primary came back before its standby took over.
     FailoverCancelled,
@@ -62,6 +68,11 @@ impl Mark {
                 | Self::AttemptLeftWindow
                 | Self::SuccessNotRestarted
                 | Self::Rebalancing
+                | Self::RunSkipped
+                | Self::RunReplaced
+                | Self::RunTimedOut
+                | Self::StandbyReplaced
+                | Self::FailoverOfDaemon
                 | Self::MoveFailed
                 | Self::Adoption
                 | Self::ManualStandbyWaits

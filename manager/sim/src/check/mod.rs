@@ -16,10 +16,13 @@ mod jobs;
 mod marks;
 mod paths;
 mod placement;
+mod protection;
+mod removals;
 mod requests;
 mod restarts;
 mod rollouts;
 mod safety;
+mod schedules;
 mod standby;
 mod stops;
 mod success;
@@ -119,6 +122,9 @@ pub enum Violation {
     /// A rollout completes before each slot has a new process that has served for the monitor time.
     #[strum(to_string = "rollouts/early-completion")]
     EarlyCompletion,
+    /// A version that fails without an exit does not fail its rollout in time.
+    #[strum(to_string = "rollouts/late-detection")]
+    LateDetection,
     /// A rollout waits, although nothing in its configuration or in the world makes it.
     #[strum(to_string = "rollouts/slow")]
     SlowRollout,
@@ -147,14 +153,38 @@ pub enum Violation {
     #[strum(to_string = "failover/missing")]
     NoStandbyFailover,
     /// A volume never gets the standby or the fence that its services ask for, or keeps one that they do not.
-    #[strum(to_string = "failover/unprotected")]
+    #[strum(to_string = "protection/missing")]
     Unprotected,
+    /// A standby is replaced after a short absence, or is kept after a long one.
+    #[strum(to_string = "protection/replacement")]
+    StandbyReplacement,
+    /// A working process is replaced, although it is up to date and may stay on its node.
+    #[strum(to_string = "removals/needless")]
+    NeedlessStop,
+    /// A scale-down keeps a replica that does not run, upsets the spread, or stops the wrong numbered volume.
+    #[strum(to_string = "removals/scale-down")]
+    ScaleDown,
+    /// A process stays on a drained node for longer than its replacement takes.
+    #[strum(to_string = "removals/slow-drain")]
+    SlowDrain,
+    /// A job with a schedule does not start when it is due, or starts at another time.
+    #[strum(to_string = "schedules/runs")]
+    ScheduledRuns,
+    /// A run is stopped against its overlap policy, or goes on although it is replaced or has timed out.
+    #[strum(to_string = "schedules/overlap")]
+    RunOverlap,
+    /// The recorded result of a run is false.
+    #[strum(to_string = "schedules/result")]
+    RunResult,
     /// A service counts as converged, but its tasks have not worked.
     #[strum(to_string = "success/service")]
     FalseConvergence,
     /// An update counts as completed, but its version can't work.
     #[strum(to_string = "success/update")]
     FalseCompletion,
+    /// Clients never learn the result of a change, or are told that tasks which serve have no node.
+    #[strum(to_string = "success/result")]
+    WrongResult,
     /// A stack counts as deployed, but a change that it has planned has not succeeded.
     #[strum(to_string = "success/deployment")]
     FalseDeployment,
@@ -235,6 +265,9 @@ pub(crate) struct Checkers {
     rollouts: rollouts::Rollouts,
     restarts: restarts::Restarts,
     failovers: failover::Failovers,
+    protection: protection::Protection,
+    drains: removals::Drains,
+    schedules: schedules::Schedules,
     success: success::Success,
     convergence: convergence::Convergence,
     jobs: jobs::Jobs,
@@ -264,13 +297,13 @@ impl Checkers {
         self.standbys.note_step(step, view);
         self.rollouts.observe(history, view, findings);
         if matches!(step, ScriptStep::Settle) {
-            convergence::check(history, view, findings);
-            failover::check_protection(history, view, findings);
+            check_settled(history, view, findings);
             self.rollouts.check_unfinished(history, view, findings);
         }
         if matches!(step, ScriptStep::Run(_) | ScriptStep::Settle) {
             availability::check_failover(history, view, findings);
             self.paths.check_packets(view, findings);
+            self.drains.check(history, view, findings);
             self.standbys.check_claims(history, view, findings);
             conditions::check(history, view, findings);
         }
@@ -286,6 +319,7 @@ impl Checkers {
         self.standbys.check_promotions(view, findings);
         self.availability.check_stops(commit, history, view, findings);
         self.rollouts.observe(history, view, findings);
+        self.drains.check(history, view, findings);
         self.success.check(history, view, findings);
         self.convergence.check_failures(history, view, findings);
         convergence::check_plan(commit, findings);
@@ -301,7 +335,7 @@ impl Checkers {
             self.availability.check_start(process, earlier, history, view, findings);
             self.rollouts.check_start(process, history, view, findings);
             placement::check_start(process, history, view, findings);
-            self.jobs.check_start(process, earlier, findings);
+            self.jobs.check_start(process, earlier, history, view, findings);
             jobs::check_concurrency(process, history, view, findings);
             marks::observe_start(process, view, findings);
         }
@@ -309,6 +343,8 @@ impl Checkers {
         self.availability.check_gaps(history, view, findings);
         self.restarts.check(history, view, findings);
         self.failovers.check(history, view, findings);
+        self.protection.check_standbys(history, view, findings);
+        self.schedules.check(history, view, findings);
         self.requests.check(history, view, findings);
         self.stops.check(view, findings);
         self.floating.check(view, findings);
@@ -328,8 +364,14 @@ impl Checkers {
 
     pub(crate) fn has_converged(&self, view: ClusterView<'_>) -> bool {
         let mut findings = Findings::default();
-        convergence::check(&self.history, view, &mut findings);
-        failover::check_protection(&self.history, view, &mut findings);
+        check_settled(&self.history, view, &mut findings);
         findings.violations.is_empty()
     }
+}
+
+/// The promises about a cluster whose faults have ended long ago.
+fn check_settled(history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    convergence::check(history, view, findings);
+    protection::check_settled(history, view, findings);
+    success::check_results(history, view, findings);
 }

@@ -2,7 +2,7 @@
 
 use itertools::Itertools as _;
 
-use super::history::{History, REACTION_TIME, is_fault_free};
+use super::history::{History, REACTION_TIME, is_under_control};
 use super::{ClusterView, Exemption, Findings, Violation};
 use crate::world::TaskProcess;
 
@@ -10,7 +10,7 @@ pub(super) fn check_start(new: &TaskProcess, history: &History, view: ClusterVie
     let (spec, node) = (&new.workload.spec, new.node());
     let since = view.now - REACTION_TIME.max(history.slack());
     // A machine without managers restarts its containers as it was last told.
-    let exemption = (!is_fault_free(&view.world.machines[node], since))
+    let exemption = (!is_under_control(&view.world.machines[node], since))
         .then_some(Exemption::MachineFault)
         .or(history.restore(since));
     // A version that a rollout has not replaced follows its volume.

@@ -6,7 +6,7 @@ use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{RestartCondition, RestartPolicy, Service};
 
 use super::history::{History, REACTION_TIME};
-use super::view::is_withdrawn;
+use super::view::{is_scheduled, is_withdrawn};
 use super::{ClusterView, Exemption, Findings, Mark, Violation};
 use crate::world::{End, TaskProcess};
 
@@ -38,8 +38,8 @@ struct Ended {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Expected {
-    /// A restart after the delay of the policy, and after the back-off.
-    Restart { delay: Duration, back_off: Duration },
+    /// A restart after a pause within these limits: the delay of the policy, or the back-off.
+    Restart { shortest: Duration, longest: Duration },
     /// No restart. One would be this violation.
     Nothing(Violation),
     /// An earlier restart is too close to the edge of the window.
@@ -64,7 +64,7 @@ impl Ended {
         let service = view.service_of(process).filter(|service| process.task().spec_version == service.spec_version)?;
         let is_in_service = view.state.task(process.task().id()).is_some_and(|task| !is_withdrawn(&task));
         let has_job_succeeded = service.is_job() && process.has_ended_as(End::Succeeded);
-        if !has_ended_by_itself(process) || !is_in_service || has_job_succeeded {
+        if !has_ended_by_itself(process) || !is_in_service || has_job_succeeded || is_scheduled(service) {
             return None;
         }
         let series = series_until(pid, view);
@@ -95,19 +95,18 @@ impl Ended {
                 findings.check(check).exempt_for(exemption).require(next.is_none(), format_args!("{old} is restarted"));
             }
             Expected::Either => findings.check(Violation::RestartAttempts).skip(Exemption::Borderline),
-            Expected::Restart { delay, back_off } => {
-                let pause = delay.max(back_off);
+            Expected::Restart { shortest, longest } => {
                 let exemption = exemption.or(is_attempt(old, service, view).then_some(Exemption::Rollout));
                 findings.check(Violation::RestartDelay).exempt_for(exemption).require(
-                    waited.is_none_or(|time| time >= pause),
-                    format_args!("{old} is restarted after {:.1?}, and not {pause:?}", waited.unwrap_or_default()),
+                    waited.is_none_or(|time| time >= shortest),
+                    format_args!("{old} is restarted after {:.1?}, and not {shortest:?}", waited.unwrap_or_default()),
                 );
                 findings
                     .check(Violation::NoRestart)
                     .exempt_for(exemption)
                     .exempt_for(history.election(self.at - REACTION_TIME))
                     .exempt_if(self.has_lacked_room, Exemption::NoRoom)
-                    .require(next.is_some(), format_args!("{old} is not restarted after {pause:?}"));
+                    .require(next.is_some(), format_args!("{old} is not restarted after {longest:?}"));
             }
         }
         false
@@ -116,7 +115,7 @@ impl Ended {
     /// How long it takes until a restart is due, or would be.
     fn pause(&self, service: &Service) -> Duration {
         match self.expected {
-            Expected::Restart { delay, back_off } => delay.max(back_off),
+            Expected::Restart { longest, .. } => longest,
             Expected::Nothing(_) | Expected::Either => delay_of(service.spec().task().restart()),
         }
     }
@@ -161,11 +160,16 @@ fn expectation(policy: &RestartPolicy, series: &[&TaskProcess], slack: Duration,
         return Expected::Either;
     }
     findings.mark_if(series.len() > limit, Mark::AttemptLeftWindow);
+    let shortest = back_off(series, task_time(series[0]) + slack);
+    let longest = back_off(series, run_time(series[0]));
+    findings.mark_if(shortest > delay_of(policy), Mark::BackOff);
+    Expected::Restart { shortest: shortest.max(delay_of(policy)), longest: longest.max(delay_of(policy)) }
+}
+
+fn back_off(series: &[&TaskProcess], last_run: Duration) -> Duration {
     let failures = series.iter().take_while(|process| !has_done_its_work(process)).count();
-    let step = if run_time(series[0]) < SHORT_RUN { failures.clamp(1, BACK_OFF_MS.len()) - 1 } else { 0 };
-    let back_off = Duration::from_millis(BACK_OFF_MS[step]);
-    findings.mark_if(back_off > delay_of(policy), Mark::BackOff);
-    Expected::Restart { delay: delay_of(policy), back_off }
+    let step = if last_run < SHORT_RUN { failures.clamp(1, BACK_OFF_MS.len()) - 1 } else { 0 };
+    Duration::from_millis(BACK_OFF_MS[step])
 }
 
 /// The least and the greatest number of restarts that can count against the policy. The managers learn of ends late.
@@ -176,7 +180,7 @@ fn attempts(policy: &RestartPolicy, series: &[&TaskProcess], slack: Duration) ->
     }
     if window <= delay_of(policy) {
         // No two restarts fit into such a window. A run that is longer than it resets the count.
-        let has_long_run = series.iter().any(|process| run_time(process) + slack > window);
+        let has_long_run = series.iter().any(|process| task_time(process) + slack > window);
         return (if has_long_run { 0 } else { earlier.len() }, earlier.len());
     }
     let within =
@@ -208,6 +212,11 @@ fn end_of(process: &TaskProcess) -> UnixTime {
 
 fn run_time(process: &TaskProcess) -> Duration {
     end_of(process).since(process.started)
+}
+
+/// The managers count a run from the moment at which its task may start.
+fn task_time(process: &TaskProcess) -> Duration {
+    end_of(process).since(process.task().meta().created_at().max(process.task().not_before()))
 }
 
 fn delay_of(policy: &RestartPolicy) -> Duration {

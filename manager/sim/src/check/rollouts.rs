@@ -20,7 +20,7 @@ use skep_domain::rollout::Rollout;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Service, UpdateConfig, UpdateOrder};
 
-use super::history::{History, REACTION_TIME, is_fault_free, machine_fault};
+use super::history::{History, REACTION_TIME, is_under_control, machine_fault};
 use super::view::{image_of, is_rolling_back, parallelism, update_config};
 use super::{ClusterView, Exemption, Findings, Mark, Violation};
 use crate::script::Behaviour;
@@ -28,6 +28,10 @@ use crate::world::{DRAIN_TIMEOUT, End, TaskProcess};
 
 /// How long a stop waits for the balancer of a machine that does not answer.
 const BALANCER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The readiness timeout, and the time for which a task may answer with errors where its predecessor does not.
+const ERRORS_TIME: Duration = Duration::from_secs(20);
+/// The readiness timeout, and the time for which a slow start may explain a closed port.
+const START_TIME: Duration = Duration::from_secs(130);
 
 #[derive(Default)]
 pub(super) struct Rollouts {
@@ -204,6 +208,7 @@ impl ImageChange {
         }
         let timeline = Timeline::of(self, history, view);
         timeline.check_failures(outcome, findings);
+        timeline.check_detection(outcome, findings);
         timeline.check_pace(format_args!("{} is {outcome:?}", self.service.name()), timeline.turns().count(), findings);
         match outcome {
             Outcome::Completed => timeline.check_completion(findings),
@@ -267,7 +272,7 @@ impl<'a> Timeline<'a> {
             let machine = &self.view.world.machines[old.node()];
             findings
                 .check(Violation::Order)
-                .exempt_if(!is_fault_free(machine, *since - REACTION_TIME), Exemption::MachineFault)
+                .exempt_if(!is_under_control(machine, *since - REACTION_TIME), Exemption::MachineFault)
                 .exempt_for(self.history.rebalancing(service, *since))
                 .exempt_for(self.history.restore(*since))
                 .require(!old.runs(), format_args!("{new} starts beside {old}"));
@@ -385,7 +390,7 @@ impl<'a> Timeline<'a> {
         let world = self.view.world;
         let programs = self.change.old.iter().map(|pid| world.processes[*pid].workload.program);
         let all_answer =
-            world.machines.values().all(|machine| is_fault_free(machine, self.change.since - REACTION_TIME));
+            world.machines.values().all(|machine| is_under_control(machine, self.change.since - REACTION_TIME));
         let balancer_time = if all_answer { Duration::ZERO } else { BALANCER_TIMEOUT };
         // A router that does not answer can't report the end of its requests.
         let drain_time = world.routers.drain_time();
@@ -442,6 +447,35 @@ impl<'a> Timeline<'a> {
                 findings.mark(if is_enforced { Mark::FailureWithinRatio } else { Mark::ContinuedAfterFailure });
             }
             None => {}
+        }
+    }
+
+    /// Checks that a version which fails without an exit is noticed in time.
+    fn check_detection(&self, outcome: Outcome, findings: &mut Findings) {
+        let ImageChange { service, config, since, was_steady, has_lacked_room, .. } = self.change;
+        let is_enforced = config.failure_action() != FailureAction::Continue && config.max_failure_ratio == 0.0;
+        let first = self.new.first();
+        let failed_by = match (self.program(), first) {
+            (Behaviour::Missing, _) if self.change.slots > 0 => *since + Behaviour::Missing.download_time(),
+            (Behaviour::Leaks, Some(first)) if is_enforced => first.started + REACTION_TIME,
+            (Behaviour::Errors, Some(first)) if is_enforced && first.workload.is_broken() => {
+                first.started + ERRORS_TIME
+            }
+            (Behaviour::Closed, Some(first)) if is_enforced && first.workload.is_broken() => first.started + START_TIME,
+            _ => return,
+        };
+        if *was_steady && service.yields_to.is_empty() {
+            let old = self.change.old.iter().map(|pid| &self.view.world.processes[*pid]);
+            let has_lost_process = old.chain(self.new.iter().copied()).any(has_failed);
+            findings
+                .check(Violation::LateDetection)
+                .exempt_for(self.disturbance())
+                .exempt_if(*has_lacked_room, Exemption::NoRoom)
+                .exempt_if(has_lost_process, Exemption::Kill)
+                .require(
+                    outcome != Outcome::Completed && self.view.now <= failed_by + self.history.slack(),
+                    format_args!("{} is {outcome:?} {:.1?} late", service.name(), self.view.now.since(failed_by)),
+                );
         }
     }
 

@@ -203,7 +203,9 @@ impl RealPair<'_> {
 
     /// Either the copy follows its primary, or a condition says that it does not.
     fn check_protection(&self, exemption: Option<Exemption>, view: ClusterView<'_>, findings: &mut Findings) {
-        let is_used = view.world.running().any(|process| is_writer(process, self.primary, self.volume));
+        let mut in_service = view.world.running().filter(|process| view.is_in_service(process));
+        let is_used = in_service
+            .any(|process| is_writer(process, self.primary, self.volume) && view.service_of(process).is_some());
         if !is_used || self.volume.wanted_failover().is_none() {
             return;
         }

@@ -1,14 +1,16 @@
 //! Each reported success is true in the world.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use skep_domain::rollout::Rollout;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{DeploymentResult, Service, StackAction, StackDeployment, Task, UpdateState};
 
 use super::history::History;
-use super::view::tolerates_failures;
+use super::view::{has_healthy_program, is_scheduled, tolerates_failures};
 use super::{ClusterView, Exemption, Findings, Violation};
 use crate::world::{End, TaskProcess};
 
@@ -28,7 +30,7 @@ pub(super) struct Success {
 
 impl Success {
     pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
-        for service in view.services() {
+        for service in view.services().filter(|service| !is_scheduled(service)) {
             let key = (service.id.clone(), service.revision);
             if !self.services.contains(&key) && is_reported_as_converged(service, view) {
                 self.services.insert(key);
@@ -54,6 +56,29 @@ impl Success {
                 check_deployment(deployment, history, view, findings);
             }
         }
+    }
+}
+
+/// Checks a cluster whose faults have ended long ago: a client that waits for a service has its answer.
+pub(super) fn check_results(history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    let has_result =
+        |service: &&Service| has_healthy_program(service) && !service.is_job() && service.yields_to.is_empty();
+    for service in view.services().filter(has_result) {
+        let progress = skep_plan::progress::of(view.state, service);
+        let current =
+            view.current_processes(service).filter(|process| process.task().spec_version == service.spec_version);
+        let serving = current.filter(|process| process.serves(view.now) && view.is_in_service(process)).count();
+        let is_complete = serving > 0 && serving >= view.wanted(service) && Rollout::of(service) == Rollout::Done;
+        let is_right = match is_complete {
+            true => progress.converged && progress.unplaced.is_empty(),
+            false => progress.converged || !progress.unplaced.is_empty() || !progress.stopped.is_empty(),
+        };
+        let is_restarting = |task: &Arc<Task>| !task.observed().is_terminal() && task.not_before() > view.now;
+        findings
+            .check(Violation::WrongResult)
+            .exempt_for(history.data_fault(service, view))
+            .exempt_if(view.state.tasks_of_service(service.id()).any(is_restarting), Exemption::Policy)
+            .require(is_right, format_args!("{serving} tasks of {} serve", service.name()));
     }
 }
 

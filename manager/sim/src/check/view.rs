@@ -12,9 +12,8 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::managers::Managers;
-use crate::script::Behaviour;
-use crate::script::NODE_LABEL;
-use crate::world::{TaskProcess, World};
+use crate::script::{Behaviour, NODE_LABEL, OVERLAP_LABEL, Overlap};
+use crate::world::{TaskProcess, World, reserved_memory};
 
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
@@ -78,6 +77,12 @@ impl<'a> ClusterView<'a> {
             || self.world.processes_of(service).any(|process| process.workload.volume.as_deref() == Some(volume))
     }
 
+    /// Whether a machine could start tasks all the time since this moment.
+    pub(super) fn is_usable(self, node: &str, since: UnixTime) -> bool {
+        let machine = &self.world.machines[node];
+        machine.is_connected() && machine.last_event < since && !machine.disk.is_full
+    }
+
     pub(super) fn is_drained(self, node: &str) -> bool {
         self.state.node(NodeId::new(node)).is_some_and(|node| node.spec().availability() == Availability::Drain)
     }
@@ -139,4 +144,25 @@ pub(super) fn has_host_port(service: &Service) -> bool {
 /// The name of the volume, with its placeholders.
 pub(super) fn volume_of(spec: &TaskSpec) -> Option<&str> {
     spec.container().mounts.iter().find(|mount| mount.r#type() == MountType::Volume).map(|mount| mount.source.as_str())
+}
+
+/// Whether the tasks of a service compete with others for memory, a port or addresses.
+pub(super) fn needs_room(service: &Service) -> bool {
+    let task = service.spec().task();
+    reserved_memory(task) > 0 || has_host_port(service) || !task.networks.is_empty()
+}
+
+/// Whether a node that its constraints allow may still be unable to take a task of a service.
+pub(super) fn has_limits(service: &Service) -> bool {
+    let task = service.spec().task();
+    needs_room(service) || task.placement().max_replicas != 0 || !task.container().mounts.is_empty()
+}
+
+pub(super) fn is_scheduled(service: &Service) -> bool {
+    overlap_of(service).is_some()
+}
+
+/// `None`: the service has no schedule.
+pub(super) fn overlap_of(service: &Service) -> Option<Overlap> {
+    service.labels().get(OVERLAP_LABEL)?.parse().ok()
 }

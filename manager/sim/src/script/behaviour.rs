@@ -14,6 +14,8 @@ pub(crate) enum Behaviour {
     Slow,
     /// Works, but its download takes long.
     Large,
+    /// Works. As a job, it takes more than a minute.
+    Lengthy,
     /// No registry has the image.
     Missing,
     /// Fails at once.
@@ -46,7 +48,7 @@ impl Behaviour {
     }
 
     pub(crate) fn is_healthy(self) -> bool {
-        matches!(self, Self::Good | Self::Slow | Self::Large | Self::Warming)
+        matches!(self, Self::Good | Self::Slow | Self::Large | Self::Lengthy | Self::Warming)
     }
 
     pub(crate) fn download_time(self) -> Duration {

@@ -11,6 +11,8 @@
 //! show services
 //! ```
 //!
+//! In place of a node, `primary:data` and `standby:data` name the one that has this role for a volume at that moment.
+//!
 //! A step that names something absent is refused or has no effect, so a script stays valid without any of its lines.
 
 mod behaviour;
@@ -23,8 +25,10 @@ use std::time::Duration;
 use strum::EnumString;
 
 pub(crate) use behaviour::Behaviour;
-pub use setting::{Definition, RolloutSetting, Setting};
-pub(crate) use setting::{MEMORY_BYTES, NETWORK, NODE_LABEL, STANDBY_LABEL};
+pub use setting::{Definition, Overlap, RolloutSetting, Setting};
+pub(crate) use setting::{
+    MEMORY_BYTES, NETWORK, NODE_LABEL, OVERLAP_LABEL, RUN_TIMEOUT, RUN_TIMEOUT_LABEL, STANDBY_LABEL,
+};
 pub use world::{PathState, Timing, WorldChange};
 
 /// A part of a script that has no meaning.

@@ -17,6 +17,9 @@ pub(crate) const MEMORY_BYTES: i64 = 100 << 26;
 /// The name of a network with few addresses.
 pub(crate) const NETWORK: &str = "small";
 pub(crate) const NODE_LABEL: &str = "labelled";
+pub(crate) const OVERLAP_LABEL: &str = "skep.schedule.overlap";
+pub(crate) const RUN_TIMEOUT_LABEL: &str = "skep.schedule.timeout";
+pub(crate) const RUN_TIMEOUT: Duration = Duration::from_secs(80);
 pub(crate) const STANDBY_LABEL: &str = "skep.volume.standby";
 
 /// The name of a service, and its settings. Without any, it has one replica of `good:1`.
@@ -65,10 +68,26 @@ pub enum Setting {
     RestartAttempts(u64),
     /// `restart-window=30s`
     RestartWindow(Duration),
+    /// `schedule=skip`: the job is due at each full minute, with this policy for a run that has not ended.
+    Schedule(Overlap),
+    /// `run-timeout=80s`, the only value
+    RunTimeout,
     /// `autoscale=1..4`, with a goal of half a CPU for each task
     Autoscale(String),
     /// `after=store`: a dependency in the stack.
     After(String),
+}
+
+/// What happens to a run that is due while the last one has not ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Overlap {
+    /// It is left out.
+    Skip,
+    /// It starts as well.
+    Allow,
+    /// It replaces the last one.
+    Replace,
 }
 
 /// A part of the configuration for updates or rollbacks.
@@ -172,6 +191,8 @@ impl FromStr for Setting {
             ("restart-attempts", count) => Self::RestartAttempts(parse(count)?),
             ("restart-window", time) => Self::RestartWindow(duration(time)?),
             ("restart-delay", time) => Self::RestartDelay(duration(time)?),
+            ("schedule", overlap) => Self::Schedule(parse(overlap)?),
+            ("run-timeout", "80s") => Self::RunTimeout,
             ("autoscale", range) => Self::Autoscale(range.into()),
             ("after", service) => Self::After(service.into()),
             _ => match word.strip_prefix("rollback-") {
@@ -254,6 +275,15 @@ impl Setting {
             Self::RestartAttempts(count) => task.restart.get_or_insert_default().max_attempts = count,
             Self::RestartWindow(time) => task.restart.get_or_insert_default().window_ns = Some(duration_ns(time)),
             Self::RestartDelay(delay) => task.restart.get_or_insert_default().delay_ns = Some(duration_ns(delay)),
+            Self::Schedule(overlap) => {
+                let labels =
+                    [("skep.schedule".into(), "* * * * *".into()), (OVERLAP_LABEL.into(), overlap.to_string())];
+                spec.annotations.get_or_insert_default().labels.extend(labels);
+            }
+            Self::RunTimeout => {
+                let limit = format!("{}s", RUN_TIMEOUT.as_secs());
+                spec.annotations.get_or_insert_default().labels.insert(RUN_TIMEOUT_LABEL.into(), limit);
+            }
             Self::Autoscale(range) => {
                 let labels = [("skep.replicas".into(), range), ("skep.scale-on".into(), "cpu=50".into())];
                 spec.annotations.get_or_insert_default().labels.extend(labels);

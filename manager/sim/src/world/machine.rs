@@ -22,7 +22,7 @@ use super::tunnel::Tunnel;
 use crate::script::MachineEvent;
 
 /// A longer latency is a fault. With a shorter one, all promises about times hold.
-const MAX_NORMAL_LATENCY: Duration = Duration::from_millis(250);
+pub(crate) const MAX_NORMAL_LATENCY: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Daemon {
@@ -43,6 +43,8 @@ pub(crate) struct NodeMachine {
     pub(super) tunnel: Tunnel,
     /// When the last [`MachineEvent`] happened, or the machine was last slow.
     pub(crate) last_event: UnixTime,
+    /// The same without what concerns only its connections to other nodes.
+    pub(crate) last_own_event: UnixTime,
     /// When the last message arrives whose latency is a fault.
     pub(crate) slow_until: UnixTime,
     pub(super) daemon: Daemon,
@@ -146,6 +148,9 @@ impl NodeMachine {
             }
         }
         self.last_event = now;
+        if event != MachineEvent::LosePeers {
+            self.last_own_event = self.last_own_event.max(now);
+        }
     }
 
     fn lose_power(&mut self, processes: &mut [TaskProcess], now: UnixTime) {
@@ -174,6 +179,9 @@ impl NodeMachine {
             self.slow_until = self.slow_until.max(now + self.latency.max(self.peer_latency));
         }
         self.last_event = self.last_event.max(self.slow_until.min(now));
+        if self.latency > MAX_NORMAL_LATENCY {
+            self.last_own_event = now + self.latency;
+        }
         if self.daemon != Daemon::Running {
             return;
         }

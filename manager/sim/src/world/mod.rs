@@ -26,7 +26,7 @@ use clients::Clients;
 pub(crate) use disk::Content;
 use floating::Takeover;
 use machine::Daemon;
-pub(crate) use machine::NodeMachine;
+pub(crate) use machine::{MAX_NORMAL_LATENCY, NodeMachine};
 pub(crate) use process::{End, SlotId, TaskProcess, Workload, reserved_memory};
 pub(crate) use routers::DRAIN_TIMEOUT;
 use routers::Routers;

@@ -102,7 +102,7 @@ impl Workload {
             Behaviour::Worker => self.has_port(),
             Behaviour::Closed => self.has_port(),
             Behaviour::Errors => self.is_routed(),
-            Behaviour::Good | Behaviour::Slow | Behaviour::Large | Behaviour::Warming => false,
+            Behaviour::Good | Behaviour::Slow | Behaviour::Large | Behaviour::Lengthy | Behaviour::Warming => false,
             Behaviour::CrashesLate | Behaviour::Finishes | Behaviour::BrokenPage | Behaviour::Leaks => false,
         }
     }
@@ -189,6 +189,7 @@ impl TaskProcess {
             Behaviour::CrashesEarly => (2000, End::Crashed),
             Behaviour::CrashesLate => (45_000, End::Crashed),
             Behaviour::Slow if self.task().job => (20_000, End::Succeeded),
+            Behaviour::Lengthy if self.task().job => (100_000, End::Succeeded),
             _ if self.task().job => (3000, End::Succeeded),
             Behaviour::Finishes => (12_000, End::Succeeded),
             _ => return None,
