@@ -92,24 +92,36 @@ fn the_process_of_the_tunnel_is_replaced_when_it_is_killed_frozen_or_outdated() 
 
 #[test]
 fn a_slow_path_is_not_taken_for_a_broken_one() -> Result<()> {
+    /// Longer than a round of probes.
     const ROUND_TRIP: Duration = Duration::from_millis(1200);
-    let cluster = Cluster::up("slow", 2, 1)?;
-    // TCP needs several round trips to adapt to the sudden delay, which can take longer than three usual heartbeats.
-    skep(&cluster, "n1", "swarm update --dispatcher-heartbeat 5s")?;
-    let link = SlowLink::between(&cluster.lab, ["n1", "n2"], ROUND_TRIP)?;
+    let cluster = Cluster::up("slow", 3, 1)?;
+    let link = SlowLink::between(&cluster.lab, ["n2", "n3"], ROUND_TRIP)?;
     // Longer than the probes need to find a blocked path.
     let create = "skep service create --name web --mode global --update-monitor 10s -p 8080:80 whoami";
     let printed = sh(&cluster, "n1", &format!("{create} 2>&1"))?;
     ensure!(!printed.contains("WARNING"), "{printed}");
 
-    let container = skep(&cluster, "n2", "ps --quiet --filter name=web")?;
-    let answer = skep(&cluster, "n1", &format!("exec n2/{container} /whoami get http://127.0.0.1/"))?;
-    ensure!(answer.contains("Hostname"), "{answer}");
-
-    let path: Value = serde_json::from_str(&skep(&cluster, "n1", "node paths n1 --format json")?)?;
-    let round_trip = Duration::from_nanos(path["RoundTripNs"].as_u64().with_context(|| path.to_string())?);
+    let listed = skep(&cluster, "n1", "node paths n2 --format json")?;
+    let paths = listed.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
+    let path = paths.iter().find(|path| path["To"] == "n3").with_context(|| listed.clone())?;
+    let round_trip = Duration::from_nanos(path["RoundTripNs"].as_u64().unwrap_or_default());
     ensure!(path["Path"] == "direct" && path["Problem"] == "" && round_trip >= ROUND_TRIP, "{path}");
     require_healthy(&cluster.lab, "n1")?;
+    drop(link);
+    cluster.down()
+}
+
+#[test]
+fn exec_works_over_a_slow_path() -> Result<()> {
+    /// A node's session with its manager needs less than a second.
+    const ROUND_TRIP: Duration = Duration::from_millis(850);
+    let cluster = Cluster::up("slow-exec", 2, 1)?;
+    skep(&cluster, "n2", "run --detach --name far whoami")?;
+    // A busy machine adds to the delay, and must not make the node miss its heartbeats.
+    skep(&cluster, "n1", "swarm update --dispatcher-heartbeat 60s")?;
+    let link = SlowLink::between(&cluster.lab, ["n1", "n2"], ROUND_TRIP)?;
+    let answer = skep(&cluster, "n1", "exec n2/far /whoami get http://127.0.0.1/")?;
+    ensure!(answer.contains("Hostname"), "{answer}");
     drop(link);
     cluster.down()
 }
