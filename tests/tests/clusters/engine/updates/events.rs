@@ -63,10 +63,6 @@ fn parse(json: &str) -> Result<(SystemTime, String)> {
     let at = UNIX_EPOCH + Duration::from_nanos(event["timeNano"].as_u64().context("an event without a time")?);
     let mut attributes: BTreeMap<String, String> = serde_json::from_value(event["Actor"]["Attributes"].take())?;
     attributes.remove("name");
-    // Unlike Docker, Skep names the former state when a new specification clears `UpdateStatus`.
-    if !attributes.contains_key("updatestate.new") {
-        attributes.remove("updatestate.old");
-    }
     let words: Vec<String> = attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
     Ok((at, words.join(" ")))
 }
