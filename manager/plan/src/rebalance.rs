@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use skep_domain::defaults;
 use skep_domain::rollout::Rollout;
 use skep_domain::round::dirty::{DirtyObjects, affects_tasks};
 use skep_domain::round::draft::{Draft, PROVISIONAL};
 use skep_domain::round::timers::ServiceTimers;
 use skep_domain::services::slots::is_live;
 use skep_domain::services::target::is_current;
+use skep_domain::{allocate, defaults};
 use skep_proto::id::TaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Node, Relocation, Service, ServiceRelocations, Task, TaskState, service_spec::Mode};
@@ -54,6 +54,9 @@ pub enum Obstacle {
     /// Clients reach the tasks at the addresses of their nodes.
     #[error("its tasks publish ports of their nodes")]
     HostPorts,
+    /// A successor needs an address while its predecessor still has one.
+    #[error("one of its networks has no free address")]
+    NoAddress,
     /// A task is missing, not ready or outdated.
     #[error("not all of its tasks are running")]
     NotConverged,
@@ -132,6 +135,10 @@ fn relocatable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a 
     if tasks.iter().any(|task| !task.host_ports.is_empty()) {
         return Err(Obstacle::HostPorts);
     }
+    let networks = allocate::networks_of(state, service, task);
+    if networks.iter().any(|network| allocate::lack_of_addresses(state, network.target()).is_some()) {
+        return Err(Obstacle::NoAddress);
+    }
     // A pending update takes precedence.
     let ingress = state.ingress().map(|network| network.id());
     let is_steady = |task: &&Arc<Task>| {
@@ -189,6 +196,7 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
     let remains = |id: &String| view.task(TaskId::new(id)).is_some_and(|task| is_live(&task));
     let mut next = service.clone();
     next.relocating.retain(remains);
+    next.rebalancing &= !has_blocked_successor(view, &next);
     let is_next_step = next.relocating.is_empty() && is_complete(view, service);
     let until = (is_next_step && !service.rebalancing).then(|| wait_until(view, service, draft.now)).flatten();
     if is_next_step && until.is_none() {
@@ -201,6 +209,7 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
                 };
                 next.relocating = relocations.into_iter().take(parallelism).map(|task| task.task_id).collect();
             }
+            Err(Obstacle::NoAddress) => next.rebalancing = false,
             // A change of the service or its tasks triggers another check.
             Err(_) => {}
         }
@@ -209,6 +218,14 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
         draft.put_service(next);
     }
     until
+}
+
+/// Whether the room for a relocation was taken meanwhile. The request then ends, so that no client waits for ever.
+fn has_blocked_successor(view: &State, service: &Service) -> bool {
+    view.tasks_of_service(service.id()).any(|task| {
+        let is_successor = is_live(task) && service.relocating.contains(&task.replaces().task_id);
+        is_successor && task.is_blocked() && !schedule::runs_soon(view, task)
+    })
 }
 
 /// Whether a service has as many ready tasks as replicas, and no update.
