@@ -210,6 +210,9 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
     let failed = finished.iter().find(|task| task.observed() != TaskState::Complete);
     let stopped = match (state, failed) {
         (Rollout::Paused, _) => paused(if rollout::is_rollback(service) { "rollback" } else { "update" }, message),
+        (_, Some(task)) if task.observed() == TaskState::Shutdown => {
+            "a task was stopped and the restart policy does not restart it".to_owned()
+        }
         (_, Some(task)) => {
             format!("a task failed and the restart policy does not restart it: {}", task.error())
         }
@@ -256,7 +259,11 @@ fn finished<'a>(service: &Service, tasks: &[&'a Task]) -> Vec<&'a Task> {
     let policy = service.spec().task().restart();
     let mut slots: BTreeMap<SlotKey<'_>, Vec<&Task>> = BTreeMap::new();
     tasks.iter().filter(|task| !task.withdrawn).for_each(|task| slots.entry(SlotKey::of(task)).or_default().push(task));
-    let ended = |task: &Task| matches!(task.observed(), TaskState::Complete | TaskState::Failed | TaskState::Rejected);
+    // After a restore, a node may report that a task was shut down, although no manager remembers that order.
+    let ended = |task: &Task| match task.observed() {
+        TaskState::Complete | TaskState::Failed | TaskState::Rejected => true,
+        state => state == TaskState::Shutdown && task.has_ended_by_itself(),
+    };
     let last = slots.values().filter_map(|tasks| {
         let last = *tasks.iter().max_by_key(|task| task.meta().created_ns)?;
         let finished = restart::delay_if_allowed(policy, last).is_none();
