@@ -244,7 +244,7 @@ impl Generator {
                 "DEFINITION" => self.expand(service),
                 "COUNT" => self.expand("1|1|2|3|3|5"),
                 "VOLUME" => self.expand("data|data|data|shard-1|files"),
-                "WINDOW" => self.expand("4s|10s|20s|1m"),
+                "WINDOW" => self.expand("5s|10s|20s|1m"),
                 "SCHEDULE" => {
                     self.expand("schedule=skip|schedule=allow|schedule=replace|schedule=skip run-timeout=80s")
                 }

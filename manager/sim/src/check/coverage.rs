@@ -145,11 +145,21 @@ impl Counts {
 
 /// Whether a few hundred seeds have too few occasions for a check.
 fn is_rare(check: Violation) -> bool {
-    use Violation::{
-        BrokenRestart, FalseLostWrites, ManualFailover, NeedlessFailover, NeedlessFence, NoStandbyFailover,
-        OutdatedFailover, RunOverlap, StandbyReplacement, Unfenced,
-    };
-    let needs_failover =
-        [NeedlessFailover, ManualFailover, NoStandbyFailover, OutdatedFailover, FalseLostWrites, Unfenced];
-    needs_failover.contains(&check) || [BrokenRestart, NeedlessFence, StandbyReplacement, RunOverlap].contains(&check)
+    matches!(
+        check,
+        Violation::NeedlessFailover
+            | Violation::ManualFailover
+            | Violation::NoStandbyFailover
+            | Violation::OutdatedFailover
+            | Violation::FalseLostWrites
+            | Violation::Unfenced
+            | Violation::NeedlessFence
+            | Violation::StandbyReplacement
+            | Violation::BrokenRestart
+            | Violation::BadRelease
+            | Violation::RestartAttempts
+            | Violation::ScheduledRuns
+            | Violation::RunOverlap
+            | Violation::RunResult
+    )
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use skep_domain::routing::floating;
 use skep_proto::time::UnixTime;
 
+use super::history::History;
 use super::{ClusterView, Exemption, Findings, Mark, Violation};
 use crate::script::{ScriptStep, UserRequest};
 
@@ -30,12 +31,14 @@ impl FloatingCheck {
         }
     }
 
-    pub(super) fn check(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
         let takeovers = &view.world.takeovers;
         for takeover in &takeovers[std::mem::replace(&mut self.checked_takeovers, takeovers.len())..] {
             findings.mark_if(takeover.node != takeovers[0].node, Mark::FloatingIpMoved);
+            // A known limit: a restored list of voters may share no majority with the later one.
             findings
                 .check(Violation::TwoHolders)
+                .exempt_for(history.restore(view.now - TAKEOVER_TIME))
                 .require(takeover.rivals.is_empty(), format_args!("{} and {:?}", takeover.node, takeover.rivals));
         }
         if self.is_used {

@@ -31,7 +31,8 @@ impl Protection {
     pub(super) fn check_standbys(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
         for volume in view.state.volumes_with_standby() {
             let Some(standby) = volume.standby.as_ref().filter(|standby| !standby.id.is_empty()) else { continue };
-            if are_in_sync([&volume.node_id, &standby.node_id], view)
+            if volume.moving.is_none()
+                && are_in_sync([&volume.node_id, &standby.node_id], view)
                 && self.pairs.get(&volume.id).is_none_or(|pair| pair.standby.id == standby.id)
             {
                 let pair = SyncedPair { primary: volume.node_id.clone(), standby: standby.clone(), at: view.now };

@@ -180,8 +180,11 @@ fn attempts(policy: &RestartPolicy, series: &[&TaskProcess], slack: Duration) ->
     }
     if window <= delay_of(policy) {
         // No two restarts fit into such a window. A run that is longer than it resets the count.
-        let has_long_run = series.iter().any(|process| task_time(process) + slack > window);
-        return (if has_long_run { 0 } else { earlier.len() }, earlier.len());
+        let since_long_run = |is_long: &dyn Fn(&TaskProcess) -> bool| {
+            series.iter().position(|process| is_long(process)).unwrap_or(earlier.len())
+        };
+        let fewest = since_long_run(&|process| task_time(process) + slack > window);
+        return (fewest, since_long_run(&|process| run_time(process) > window));
     }
     let within =
         |time: Duration| earlier.iter().filter(|process| end_of(series[0]).since(end_of(process)) <= time).count();

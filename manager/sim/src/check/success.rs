@@ -7,7 +7,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use skep_domain::rollout::Rollout;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{DeploymentResult, Service, StackAction, StackDeployment, Task, UpdateState};
+use skep_proto::v1::{DeploymentResult, RestartCondition, Service, StackAction, StackDeployment, Task, UpdateState};
 
 use super::history::History;
 use super::view::{has_healthy_program, is_scheduled, tolerates_failures};
@@ -115,7 +115,10 @@ fn broken_process_of_update<'a>(service: &'a Service, view: ClusterView<'a>) -> 
     };
     let has_slots = view.wanted(service) > 0 && view.state.tasks_of_service(service.id()).any(|task| had_slot(task));
     let broken = view.current_processes(service).filter(is_its_task).find(|process| process.workload.is_broken())?;
-    let counts = has_slots && broken.task().spec_version == service.spec_version && !is_no_worse(broken, service, view);
+    let counts = has_slots
+        && broken.task().spec_version == service.spec_version
+        && !is_no_worse(broken, service, view)
+        && !may_finish(broken, view);
     counts.then_some(broken)
 }
 
@@ -136,6 +139,19 @@ fn is_no_worse(new: &TaskProcess, service: &Service, view: ClusterView<'_>) -> b
     };
     let had_no_rival = || !view.world.processes_of(service).any(has_worked_beside);
     new.serves_from().is_none() && old.map_or_else(had_no_rival, had_stopped)
+}
+
+/// Whether a process has exited with 0 for good, and its predecessor had not yet shown that it keeps running. The update
+/// ends, and commands report the closed ports.
+fn may_finish(new: &TaskProcess, view: ClusterView<'_>) -> bool {
+    let created = new.task().meta().created_at();
+    let had_served = |old: &TaskProcess| {
+        old.slot() == new.slot()
+            && old.serves_from().is_some_and(|from| from + old.probe_time() + MIN_SERVICE < created)
+    };
+    new.has_ended_as(End::Succeeded)
+        && new.workload.spec.restart().condition() != RestartCondition::Any
+        && !view.world.processes.iter().any(|old| had_served(old) && (old.runs() || old.has_ended_after(created)))
 }
 
 /// The outcome has to be what the plan has announced.
