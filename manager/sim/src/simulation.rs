@@ -130,6 +130,7 @@ impl Simulation {
             }
             ScriptStep::World(change) => self.world.change(change, now)?,
             ScriptStep::Elect => self.managers.elect(now),
+            ScriptStep::LeaderClock(offset_ns) => self.managers.log.clock_offset_ns = *offset_ns,
             ScriptStep::Delay(delay) => self.managers.log.delay = *delay,
             ScriptStep::Refuse(count) => self.managers.log.refusals = *count,
             ScriptStep::Backup => self.managers.back_up(),

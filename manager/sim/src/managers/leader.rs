@@ -71,42 +71,42 @@ impl Leader {
         }
         let plan = self.plan(log, ids, compare, now);
         // Stacks see the state only after the planner has reacted to it.
-        let next_step = if plan.actions.is_empty() { self.plan_stacks(log, ids, now) } else { Some(now) };
+        let next_step = if plan.actions.is_empty() { self.plan_stacks(log, ids, now) } else { Some(log.wall(now)) };
         log.propose(Proposer::Planner, plan.actions, now);
-        let wakes = plan.next_wake.into_iter().chain(next_step);
+        let wakes = plan.next_wake.into_iter().chain(next_step).map(|wake| log.true_time(wake));
         self.next_round = wakes.fold(now + PLAN_INTERVAL_MAX, Ord::min).max(now + DEBOUNCE);
     }
 
     pub(crate) fn plan(&mut self, log: &Log, ids: &mut Ids, compare: bool, now: UnixTime) -> Plan {
         let disconnected = log.state.nodes().filter(|node| node.status().state() == NodeState::Disconnected);
         self.inputs.disconnected =
-            disconnected.map(|node| (node.id().to_owned(), clock(node.status().since()))).collect();
+            disconnected.map(|node| (node.id().to_owned(), clock(log.true_time(node.status().since())))).collect();
         (self.inputs.now, self.planned_index) = (clock(now), log.index);
 
-        let mut same_ids = ids.clone();
-        let plan = self.planner.plan(&log.state, now, &self.inputs, &mut || ids.generate().into());
+        let (mut same_ids, wall) = (ids.clone(), log.wall(now));
+        let plan = self.planner.plan(&log.state, wall, &self.inputs, &mut || ids.generate().into());
         self.has_diverged |=
-            compare && plan != skep_plan::plan(&log.state, now, &self.inputs, &mut || same_ids.generate().into());
+            compare && plan != skep_plan::plan(&log.state, wall, &self.inputs, &mut || same_ids.generate().into());
         plan
     }
 
     pub(crate) fn round_times(&self, log: &Log, now: UnixTime) -> RoundTimes {
         RoundTimes {
-            now,
-            elected_at: UnixTime::EPOCH + self.inputs.elected_at.0,
-            reported_until: nodes::reported_until(log.state.nodes(), &self.inputs, now),
+            now: log.wall(now),
+            elected_at: log.wall(UnixTime::EPOCH + self.inputs.elected_at.0),
+            reported_until: nodes::reported_until(log.state.nodes(), &self.inputs, log.wall(now)),
             applied_by_routers: AppliedRoutes::ALL,
         }
     }
 
-    /// Returns when the next step is due.
+    /// Returns when the next step is due, by the wall clock.
     fn plan_stacks(&self, log: &mut Log, ids: &mut Ids, now: UnixTime) -> Option<UnixTime> {
         log.state.stacks().next()?;
         let round = stack::plan(&log.state, self.round_times(log, now), &mut || ids.generate());
         for actions in round.commands {
             log.propose(Proposer::Stacks, actions, now);
         }
-        if round.continues { Some(now) } else { round.next_wake }
+        if round.continues { Some(log.wall(now)) } else { round.next_wake }
     }
 }
 

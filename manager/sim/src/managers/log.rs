@@ -17,6 +17,8 @@ pub struct Log {
     /// The number of committed entries.
     pub index: u64,
     pub(crate) delay: Duration,
+    /// By how much the wall clock of the leader is ahead. All times in the state are read from it.
+    pub(crate) clock_offset_ns: i64,
     /// So many of the next proposals are refused.
     pub(crate) refusals: u32,
     /// How often proposals were lost. Nodes then report everything again.
@@ -37,12 +39,14 @@ struct Proposal {
     command: Command,
     /// The index of the state from which it was made.
     basis: u64,
+    proposed_at: UnixTime,
     due: UnixTime,
 }
 
 /// A proposal that was applied.
 pub(crate) struct Commit {
     pub(crate) proposer: Proposer,
+    /// In true time.
     pub(crate) proposed_at: UnixTime,
     /// Whether it was applied to the state from which it was made.
     pub(crate) was_current: bool,
@@ -50,12 +54,21 @@ pub(crate) struct Commit {
 }
 
 impl Log {
+    /// What the wall clock of the leader shows at a true time.
+    pub(super) fn wall(&self, now: UnixTime) -> UnixTime {
+        UnixTime::from_ns(now.as_ns() + self.clock_offset_ns)
+    }
+
+    pub(super) fn true_time(&self, wall: UnixTime) -> UnixTime {
+        UnixTime::from_ns(wall.as_ns().saturating_sub(self.clock_offset_ns))
+    }
+
     pub(super) fn propose(&mut self, proposer: Proposer, actions: Vec<Action>, now: UnixTime) {
         if !actions.is_empty() {
             let best_effort = matches!(proposer, Proposer::Planner | Proposer::Node(_));
-            let command = Command { at_ns: now.as_ns(), actions, best_effort, ..Command::default() };
+            let command = Command { at_ns: self.wall(now).as_ns(), actions, best_effort, ..Command::default() };
             let due = now + self.delay.max(MIN_DELAY);
-            self.proposals.push_back(Proposal { proposer, command, basis: self.index, due });
+            self.proposals.push_back(Proposal { proposer, command, basis: self.index, proposed_at: now, due });
         }
     }
 
@@ -70,10 +83,10 @@ impl Log {
     /// Commits the next proposal, if it is due.
     pub(crate) fn commit(&mut self, now: UnixTime) -> Option<Commit> {
         loop {
-            let Proposal { proposer, command, basis, .. } =
+            let Proposal { proposer, command, basis, proposed_at, .. } =
                 self.proposals.pop_front_if(|proposal| proposal.due <= now)?;
             if self.refusals == 0 {
-                let (proposed_at, was_current) = (UnixTime::from_ns(command.at_ns), basis == self.index);
+                let was_current = basis == self.index;
                 return Some(Commit { proposer, proposed_at, was_current, reply: self.apply(&command) });
             }
             self.refusals -= 1;

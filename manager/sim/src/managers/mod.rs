@@ -85,7 +85,7 @@ impl Managers {
     }
 
     fn write(&mut self, actions: Vec<Action>, now: UnixTime) -> Result<(), Refusal> {
-        let reply = self.log.apply(&Command { at_ns: now.as_ns(), actions, ..Command::default() });
+        let reply = self.log.apply(&Command { at_ns: self.log.wall(now).as_ns(), actions, ..Command::default() });
         reply.refusal.map_or(Ok(()), |refusal| Err(refusal.message.into()))
     }
 
@@ -119,7 +119,7 @@ impl Managers {
 
     /// What the dispatcher reports when a node opens a session.
     pub(crate) fn registration(&self, name: &str, now: UnixTime) -> Option<NodeChange> {
-        let node = self.log.state.node(NodeId::new(name))?;
+        let (node, now) = (self.log.state.node(NodeId::new(name))?, self.log.wall(now));
         let since_ns = if node.status().state() == NodeState::Ready { node.status().since_ns } else { now.as_ns() };
         Some(NodeChange {
             id: name.into(),
@@ -132,9 +132,9 @@ impl Managers {
 
     /// Handles the reports of a node, as `manager/src/nodes/reports.rs` does.
     pub(crate) fn receive(&mut self, node: Proposer, batch: RelayRequest, now: UnixTime) {
-        let state = &self.log.state;
-        let mut actions: Vec<_> = batch.facts.iter().filter_map(|facts| facts::change(state, facts, now)).collect();
-        actions.extend(failures::record(state, &batch.reports, now));
+        let (state, wall) = (&self.log.state, self.log.wall(now));
+        let mut actions: Vec<_> = batch.facts.iter().filter_map(|facts| facts::change(state, facts, wall)).collect();
+        actions.extend(failures::record(state, &batch.reports, wall));
         let tasks = batch.reports.iter().map(|report| state.task(report.task_id())).collect();
         actions.extend(reports::changes(state, batch.reports, tasks, batch.registrations));
         self.log.propose(node, actions, now);

@@ -63,6 +63,9 @@ pub enum ScriptStep {
     World(WorldChange),
     /// `elect`: another manager leads, and the proposals in progress are lost.
     Elect,
+    /// `leader-clock -40s`: the wall clock of the leader is ahead by so many nanoseconds. Checkers read the times of
+    /// requests from the state, so only faults may follow.
+    LeaderClock(i64),
     /// `delay 200ms`: the time from a proposal to its commit.
     Delay(Duration),
     /// `refuse 3`: the log refuses so many proposals.
@@ -200,6 +203,7 @@ impl FromStr for ScriptStep {
             ["visit", node] => Self::Visit(node.into()),
             ["outage", begins] => Self::Outage(parse(begins)?),
             ["elect"] => Self::Elect,
+            ["leader-clock", offset] => Self::LeaderClock(world::offset_ns(offset)?),
             ["delay", time] => Self::Delay(duration(time)?),
             ["refuse", count] => Self::Refuse(parse(count)?),
             ["backup"] => Self::Backup,

@@ -58,7 +58,7 @@ impl WorldChange {
     }
 }
 
-fn offset_ns(word: &str) -> Result<i64, Error> {
+pub(super) fn offset_ns(word: &str) -> Result<i64, Error> {
     match word.strip_prefix('-') {
         Some(time) => Ok(-duration_ns(duration(time)?)),
         None => Ok(duration_ns(duration(word)?)),
