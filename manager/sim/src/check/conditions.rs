@@ -23,7 +23,10 @@ pub(super) fn check(history: &History, view: ClusterView<'_>, findings: &mut Fin
         conditions.iter().filter(|condition| condition.subject().name == name).map(Condition::kind).collect()
     };
     for machine in view.world.machines.values().filter(|machine| machine.last_event < since) {
-        let comparison = Comparison { exemption: history.election(since), findings };
+        // The managers count the silence of a daemon that hangs from the last change of its node.
+        let is_delayed = machine.is_paused() && history.was_node_updated(&machine.name, since);
+        let exemption = history.election(since).or(is_delayed.then_some(Exemption::NodeUpdate));
+        let comparison = Comparison { exemption, findings };
         check_machine(machine, &kinds_of(&machine.name), comparison);
     }
     for service in view.services().filter(|service| !service.is_job() && is_steady(service, since, view)) {

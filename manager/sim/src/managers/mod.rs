@@ -108,7 +108,12 @@ impl Managers {
     }
 
     pub(crate) fn restore(&mut self, now: UnixTime) -> Result<(), Refusal> {
-        self.log.state = self.backup.clone().ok_or("there is no backup")?;
+        let backup = self.backup.clone().ok_or("there is no backup")?;
+        if backup.node_count() < self.log.state.node_count() {
+            // A real node has to join again then. The world has no machines outside of the swarm.
+            return Err("the backup lacks a node".into());
+        }
+        self.log.state = backup;
         self.elect(now);
         let cluster = self.log.state.cluster().ok_or("there is no cluster")?;
         let mut cluster = Cluster { restored: true, ..Cluster::clone(&cluster) };

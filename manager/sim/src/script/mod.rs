@@ -64,7 +64,7 @@ pub enum ScriptStep {
     /// `elect`: another manager leads, and the proposals in progress are lost.
     Elect,
     /// `leader-clock -40s`: the wall clock of the leader is ahead by so many nanoseconds. Checkers read the times of
-    /// requests from the state, so only faults may follow.
+    /// requests from the state, so only faults may follow, and seeds do not use it.
     LeaderClock(i64),
     /// `delay 200ms`: the time from a proposal to its commit.
     Delay(Duration),

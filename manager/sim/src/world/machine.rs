@@ -91,6 +91,10 @@ impl NodeMachine {
         self.paused_since.is_none() && self.peers.unwrap_or(!self.is_unreachable)
     }
 
+    pub(crate) fn is_paused(&self) -> bool {
+        self.daemon == Daemon::Paused
+    }
+
     pub(crate) fn is_slow(&self) -> bool {
         self.latency.max(self.peer_latency) > MAX_NORMAL_LATENCY
     }
