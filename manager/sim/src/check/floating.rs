@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use skep_domain::routing::floating;
 use skep_proto::time::UnixTime;
+use skep_proto::v1::FloatingIp;
 
 use super::history::History;
 use super::{ClusterView, Exemption, Findings, Mark, Violation};
 use crate::script::{ScriptStep, UserRequest};
+use crate::world::NodeMachine;
 
 /// Enough for the promises to the last holder to end, and for some split votes.
 const TAKEOVER_TIME: Duration = Duration::from_secs(10);
@@ -19,6 +21,10 @@ pub(super) struct FloatingCheck {
     is_used: bool,
     /// When the voters last had no connected majority, or the managers returned to an earlier list.
     last_obstacle: UnixTime,
+    /// The version of the list at the last event.
+    version: u64,
+    /// When a restore last brought an earlier list back.
+    list_went_back: Option<UnixTime>,
     checked_takeovers: usize,
 }
 
@@ -32,22 +38,36 @@ impl FloatingCheck {
     }
 
     pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+        if !self.is_used {
+            return;
+        }
+        let list = floating::of(view.state).unwrap_or_default();
+        if list.version < std::mem::replace(&mut self.version, list.version) {
+            self.list_went_back = Some(view.now);
+        }
         let takeovers = &view.world.takeovers;
         for takeover in &takeovers[std::mem::replace(&mut self.checked_takeovers, takeovers.len())..] {
             findings.mark_if(takeover.node != takeovers[0].node, Mark::FloatingIpMoved);
             // A known limit: a restored list of voters may share no majority with the later one.
             findings
                 .check(Violation::TwoHolders)
+                .exempt_if(self.may_have_rival_lists(view), Exemption::Restore)
                 .exempt_for(history.restore(view.now - TAKEOVER_TIME))
                 .require(takeover.rivals.is_empty(), format_args!("{} and {:?}", takeover.node, takeover.rivals));
         }
-        if self.is_used {
-            self.check_holder(view, findings);
-        }
+        self.check_holder(&list, view, findings);
     }
 
-    fn check_holder(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
-        let list = floating::of(view.state).unwrap_or_default();
+    /// The voters of a restored list need not share a node with the last ones, until all have got the restored one.
+    fn may_have_rival_lists(&self, view: ClusterView<'_>) -> bool {
+        let Some(restored) = self.list_went_back else { return false };
+        let since = view.now - TAKEOVER_TIME;
+        let is_informed =
+            |machine: &NodeMachine| machine.connected_since.is_some_and(|at| at < since) && machine.slow_until < since;
+        restored >= since || !view.world.machines.values().all(is_informed)
+    }
+
+    fn check_holder(&mut self, list: &FloatingIp, view: ClusterView<'_>, findings: &mut Findings) {
         let (machines, since) = (&view.world.machines, view.now - TAKEOVER_TIME);
         let voters = list.voters.iter().map(|voter| &machines[&voter.node_id]);
         let has_majority = |steady_since: UnixTime| {

@@ -8,7 +8,7 @@ use itertools::Itertools as _;
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 
-use super::{ClusterView, Findings, Mark, Violation};
+use super::{ClusterView, Exemption, Findings, Mark, Violation};
 use crate::managers::{Commit, Proposer};
 use crate::script::{ScriptStep, UserRequest};
 use crate::world::{NodeMachine, carrier};
@@ -68,7 +68,13 @@ impl PathCheck {
                 if history.changes.last().is_none_or(|at| view.now.since(*at) >= PROBE_INTERVAL) {
                     history.changes.push(view.now);
                 }
-                findings.check(Violation::RelayFlaps).require(history.changes.len() <= MAX_CHANGES, pair);
+                // A node keeps an unreliable path on its relay only once it has learned of that relay.
+                let is_slow = |node: &str| view.world.machines[node].slow_until >= self.last_change;
+                let is_late = is_slow(&a.id) || is_slow(&b.id);
+                findings
+                    .check(Violation::RelayFlaps)
+                    .exempt_if(is_late, Exemption::MachineFault)
+                    .require(history.changes.len() <= MAX_CHANGES, pair);
             }
         }
     }
