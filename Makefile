@@ -90,6 +90,9 @@ sim: setup-build ## simulate whole clusters: SEEDS=1000 from FROM=0 with THREADS
 	"$(CARGO)" run --profile simulation --locked -p skep-sim -- $(if $(THREADS),--threads=$(THREADS)) \
 		$(if $(SEED),--trace --compare "$(SEED)",$(or $(FROM),0)..$$(($(or $(FROM),0) + $(or $(SEEDS),1000))))
 
+mutants: setup-build ## count how many of COUNT=60 random mutants of the deciding code the simulator catches; SEED draws them
+	CARGO="$(CARGO)" python3 scripts/mutants.py $(or $(COUNT),60) $(or $(SEED),$(COMMIT_SEED))
+
 sim-raft: setup-build ## simulate the managers' Raft under faults: SEEDS=100, or SEED=123 repeats one
 	SKEP_SIM_SEED="$(SEED)" SKEP_SIM_SEEDS="$(or $(SEEDS),100)" \
 		"$(CARGO)" test --profile simulation --locked -p skep-raft --lib -- --nocapture sim::

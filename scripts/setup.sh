@@ -178,6 +178,7 @@ run() {
             ;;
         cargo-cyclonedx) version=0.5.10 options= ;;
         cargo-deny) version=0.22.3 options= ;;
+        cargo-mutants) version=27.1.0 options= ;;
         mdbook) version=0.5.2 options='--no-default-features --features=search' ;;
         *) fail "setup.sh knows no tool $tool" ;;
     esac
