@@ -181,7 +181,7 @@ times! {
         health_since: health_ns
     }
     TaskStatus { at: at_ns }
-    RestartHistory { failed_at: failed_ns, first_failure_at: first_failure_ns }
+    RestartHistory { failed_at: failed_ns, first_failure_at: first_failure_ns, first_serving_at: first_serving_ns }
     UpdateStatus { started_at: started_ns }
     RemovedNode { until: until_ns }
     StackDeployment { started_at: started_ns, ended_at: ended_ns }

@@ -130,10 +130,14 @@ impl Task {
         self.health() == HealthState::Restarting && self.in_service() && !self.is_blocked()
     }
 
-    /// Whether the task is the restart of one that has exited with 0 after its verification.
+    /// Whether the task is the restart of one that has ended by itself after its verification.
+    pub fn restarts_verified_task(&self) -> bool {
+        self.history.is_some() && self.replaces().cause() == ReplacementCause::Restart && self.replaces().worked
+    }
+
+    /// Whether that task has exited with 0.
     pub fn continues_work(&self) -> bool {
-        let replaces = self.replaces();
-        replaces.cause() == ReplacementCause::Restart && replaces.worked && replaces.may_complete
+        self.restarts_verified_task() && self.replaces().may_complete && self.history().failures == 0
     }
 
     /// Whether nothing is left to wait for: the task is verified, and is ready or between two runs.

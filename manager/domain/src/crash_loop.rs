@@ -23,12 +23,17 @@ pub fn is_looping(task: &Task, now: UnixTime) -> bool {
     history.failures >= FAILURES && !has_recovered
 }
 
-/// The number of consecutive failures in a slot, up to and including a task that has ended by itself. An exit with 0 is
-/// a failure too, unless the task has [completed](HealthState::Completed) its work.
+/// Whether a task has ended by itself with an error, or with 0 before it had [completed](HealthState::Completed) its
+/// work.
+pub fn is_failure(task: &Task) -> bool {
+    let exited_early = task.observed() == TaskState::Complete && !task.job && task.health() != HealthState::Completed;
+    task.has_ended_by_itself() && (task.has_failed() || exited_early)
+}
+
+/// The number of consecutive failures in a slot, up to and including a task that has ended.
 pub fn failures_until(ended: &Task) -> u32 {
-    let exited_early = ended.observed() == TaskState::Complete && ended.health() != HealthState::Completed;
     let was_stable = ended.is_verified() && run_time(ended) >= STABLE_RUN;
-    if (ended.has_failed() || exited_early) && !was_stable { ended.history().failures.saturating_add(1) } else { 0 }
+    if is_failure(ended) && !was_stable { ended.history().failures.saturating_add(1) } else { 0 }
 }
 
 /// How long a task that ended was running or being started.

@@ -35,6 +35,8 @@ impl Rollout {
         match status.state() {
             UpdateState::Updating | UpdateState::RollbackStarted => Self::Running,
             UpdateState::Blocked | UpdateState::RollbackBlocked => Self::Blocked,
+            // See `in_wire_6`.
+            UpdateState::Paused | UpdateState::RollbackPaused if status.completed_ns != 0 => Self::Blocked,
             UpdateState::Paused | UpdateState::RollbackPaused => Self::Paused,
             UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted => Self::Done,
         }
@@ -60,6 +62,17 @@ impl Rollout {
             completed_ns: if self == Self::Done { now.as_ns() } else { 0 },
             message: format!("{what} {words}{details}"),
         }
+    }
+}
+
+/// The status for managers before [`BLOCKED_ROLLOUTS`](skep_proto::formats::BLOCKED_ROLLOUTS). To them, a blocked
+/// rollout is a pause with a time of completion.
+pub fn in_wire_6(status: UpdateStatus, now: UnixTime) -> UpdateStatus {
+    match Rollout::read(&status) {
+        Rollout::Blocked => {
+            UpdateStatus { state: status.state().for_clients().into(), completed_ns: now.as_ns(), ..status }
+        }
+        Rollout::Running | Rollout::Paused | Rollout::Done => status,
     }
 }
 

@@ -22,6 +22,7 @@ use crate::facts::{are_credible, failed_requests, has_memory_kill};
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_lost, is_silent, node_state};
 use crate::rollout::{self, Rollout};
 use crate::round::draft::Draft;
+use crate::services;
 
 /// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
 pub const IMAGE_TIMEOUT: Duration = Duration::from_mins(30);
@@ -36,7 +37,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_mins(15);
 /// For how long the changes of a node may delay a verification. It could change its description for ever.
 const MAX_REPORT_DELAY: Duration = Duration::from_secs(30);
 /// A program that exits with 0 sooner has done no work: it lacks a command, or has put itself into the background.
-pub const MIN_WORK: Duration = Duration::from_secs(1);
+const MIN_WORK: Duration = Duration::from_secs(1);
 
 /// Proposes the results and failure reasons that are due.
 pub fn run(draft: &mut Draft<'_>) {
@@ -92,25 +93,31 @@ fn timeout(task: &Task) -> Option<(UnixTime, HealthState)> {
     }
 }
 
-/// Whether a task has exited with 0 by design. It must have run for the monitoring period if its predecessors kept
-/// running, because a new version that exits early is usually broken.
+/// Whether a task has exited with 0 by design. The first row that applies decides:
+///
+/// | the task | by design |
+/// |---|---|
+/// | ended within the monitoring period, and [replaces a program that keeps running](may_complete) | no |
+/// | is not restarted after an exit with 0 | yes |
+/// | belongs to a [server](services::is_server), or ran for less than [`MIN_WORK`] | no |
+/// | otherwise | yes |
 fn has_done_its_work(service: &Service, task: &Task) -> bool {
     if task.observed() != TaskState::Complete {
         return false;
     }
-    let served = if task.serving_ns == 0 { Duration::ZERO } else { task.health_since().since(task.serving_since()) };
-    let was_monitored = task.is_verified() || (task.serving_ns != 0 && served >= rollout::config(service).monitor());
-    if service.spec().task().restart().condition() != RestartCondition::Any {
-        return was_monitored || may_complete(task);
+    let served = (task.serving_ns != 0).then(|| task.meta().updated_at().since(task.serving_since()));
+    let was_monitored = task.is_verified() || served >= Some(rollout::config(service).monitor());
+    if !was_monitored && !may_complete(task) {
+        return false;
     }
-    // Its clients get no answer until the restart.
-    let is_server = !service.spec().endpoint().ports.is_empty() || task.http_port.is_some();
-    !is_server && (was_monitored || (may_complete(task) && served >= MIN_WORK))
+    let is_restarted = service.spec().task().restart().condition() == RestartCondition::Any;
+    !is_restarted || (!services::is_server(service) && served >= Some(MIN_WORK))
 }
 
-/// Whether an early exit with 0 may be by design, because the task does not replace a program that keeps running.
+/// Whether an early exit with 0 may be by design. It is not if the task replaces a program that keeps running, or is a
+/// canary beside one: such a new version is usually broken.
 pub fn may_complete(task: &Task) -> bool {
-    task.replaces.as_ref().is_none_or(|replaces| replaces.may_complete)
+    task.replaces.as_ref().map_or(!task.is_canary, |replaces| replaces.may_complete)
 }
 
 /// Whether the stop of a task would take a replica away. Unlike [`serves`], this is false if its node is down.

@@ -12,6 +12,7 @@
 //! | | it is stopped, or lost with its node | `Stopped` |
 //! | `Monitoring` | the monitoring period is over, and its node has confirmed that * | `Verified` |
 //! | `Failing` | its time to recover is over * | `ChecksFailed` |
+//! | `ChecksFailed` | it goes on failing a check | stays |
 //! | `Verified` | it crashes, or fails its health check | `FailedLate` |
 //! | `Exited`, `Verified` | it has exited with 0 after doing its work * | `Completed` |
 //! | `Restarting`, the first state after a `Completed` task | it becomes ready, or exits with 0 | `Verified` |

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use prost::Message;
 use skep_proto::id::ServiceId;
 use skep_proto::time::{duration, duration_ns};
-use skep_proto::v1::{Object, SharedTaskSpec, SnapshotHeader, SnapshotRecord, object, snapshot_record::Kind};
+use skep_proto::v1::{Object, SharedTaskSpec, SnapshotHeader, SnapshotRecord, Task, object, snapshot_record::Kind};
 
 use crate::answered::Answered;
 use crate::health;
@@ -93,7 +93,7 @@ impl State {
             write(object(service.as_ref().clone().into()))?;
         }
         for task in self.tasks.values() {
-            write(object(object::Kind::Task(task.as_ref().clone())))?;
+            write(object(object::Kind::Task(Task { verified_in_wire_6: task.is_verified(), ..Task::clone(task) })))?;
         }
         Ok(())
     }
@@ -134,10 +134,7 @@ impl State {
                 self.cluster = Some(Arc::new(cluster));
             }
             Some(object::Kind::Node(node)) => self.insert_node(Arc::new(node)),
-            Some(object::Kind::Service(mut service)) => {
-                service.convert_from_wire_6();
-                self.insert_service(service.into());
-            }
+            Some(object::Kind::Service(service)) => self.insert_service(service.into()),
             Some(object::Kind::Task(mut task)) => {
                 health::initialize(&mut task);
                 self.insert_task(Arc::new(task));

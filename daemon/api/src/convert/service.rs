@@ -4,7 +4,7 @@ use bollard_stubs::models;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skep_domain::defaults;
-use skep_domain::rollout;
+use skep_domain::rollout::{self, Rollout};
 use skep_model::service::{Progress, Revision, ScalingStep, Service, TaskProgress, UnplacedTask};
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{self, service_spec::Mode};
@@ -242,7 +242,8 @@ fn status_out(status: &v1::UpdateStatus) -> Option<models::ServiceUpdateStatus> 
     Some(models::ServiceUpdateStatus {
         state: Some(state),
         started_at: (status.started_ns != 0).then(|| rfc3339(status.started_ns)),
-        completed_at: (status.completed_ns != 0).then(|| rfc3339(status.completed_ns)),
+        completed_at: (status.completed_ns != 0 && Rollout::read(status) != Rollout::Blocked)
+            .then(|| rfc3339(status.completed_ns)),
         message: Some(status.message.clone()),
     })
 }

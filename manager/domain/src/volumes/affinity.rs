@@ -11,7 +11,6 @@ use skep_state::State;
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
-use super::pair::Pair;
 use super::reports::{copies, is_absent, is_lost, read_report, retaining_nodes};
 use super::{AffinityInput, mismatch};
 use crate::constraint::Class;
@@ -422,9 +421,9 @@ pub fn is_tied(state: &State, task: &Task) -> bool {
     any_binding(state, task, |_, volume| volume.is_some_and(|volume| volume.node_id == task.node_id))
 }
 
-/// Whether the node of a task's data does not answer, and a standby is expected to take over.
+/// Whether a standby is taking over the data of a task. That begins in the round in which its node is found down.
 pub fn awaits_failover(state: &State, task: &Task) -> bool {
-    let is_failing_over = |volume: &Volume| Pair::of(state, volume).is_some_and(|pair| pair.is_failing_over());
+    let is_failing_over = |volume: &Volume| volume.moving.as_ref().is_some_and(|record| record.is_failover);
     any_binding(state, task, |_, volume| volume.is_some_and(is_failing_over))
 }
 

@@ -8,8 +8,7 @@ use skep_common::labels::Failover;
 use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    Availability, MovePhase, Node, NodeState, Standby, StandbyFacts, StandbyReport, StandbyView, Task, Volume,
-    VolumeMove,
+    MovePhase, Node, NodeState, Standby, StandbyFacts, StandbyReport, StandbyView, Task, Volume, VolumeMove,
 };
 use skep_state::State;
 
@@ -131,16 +130,6 @@ impl<'a> Pair<'a> {
     /// Whether the primary needs a lease for all of the volumes, which makes an automatic failover safe.
     pub fn is_fenced(&self) -> bool {
         self.standby.is_fenced && self.volumes.iter().all(|volume| volume.standby.as_ref() == Some(self.standby))
-    }
-
-    /// Whether the primary does not answer, and the standby takes over once the lease has ended.
-    pub fn is_failing_over(&self) -> bool {
-        if self.moving().is_some_and(|record| record.is_failover) {
-            return true;
-        }
-        let Some(primary) = self.primary().filter(|primary| !is_reachable(primary)) else { return false };
-        let can_take_over = |node: Arc<Node>| is_reachable(&node) && node.spec().availability() == Availability::Active;
-        self.is_fenced() && self.is_recent(primary.status().since()) && self.node().is_some_and(can_take_over)
     }
 
     /// Makes a new move to the standby the adoption of its copy.

@@ -65,7 +65,7 @@ pub(super) struct SlotBudget {
     down: u64,
     /// A task with the current specification is verified.
     is_spec_verified: bool,
-    /// A rollout has no such task yet, and another one works. So a new task has to be as good as that one.
+    /// A rollout has no such task yet, and another one keeps running. So a new task has to be as good as that one.
     pub(super) is_canary_phase: bool,
     /// When the budget changes, even if no task does.
     pub(super) next_change: Option<UnixTime>,
@@ -80,7 +80,7 @@ impl SlotBudget {
         let is_canary_phase = !is_spec_verified
             && Rollout::of(service) != Rollout::Done
             && config.failure_action() != FailureAction::Continue
-            && tasks().any(|task| is_available(state, task) && !task.has_failed_check());
+            && tasks().any(|task| is_available(state, task) && !task.has_failed_check() && !task.continues_work());
         let limit = if is_canary_phase && state.settings(service).has_automatic_updates {
             1
         } else if config.parallelism == 0 {
@@ -156,14 +156,12 @@ impl SlotBudget {
     }
 
     fn phase_with_new_task(&self, task: &Task) -> Phase {
-        // Otherwise each run of a worker would begin the delay again.
-        if task.continues_work() && task.is_healthy() {
-            Phase::Idle
-        } else if self.accepts(task) {
-            Phase::Decided { at: task.serving_since() }
-        } else {
-            Phase::Verifying
+        if !self.accepts(task) && !task.is_between_runs() {
+            return Phase::Verifying;
         }
+        // A restart does not begin the delay again.
+        let first = Some(task.history().first_serving_at()).filter(|at| *at != UnixTime::EPOCH);
+        Phase::Decided { at: first.unwrap_or(task.serving_since()) }
     }
 
     /// Whether a task with the current specification has shown enough. The first one is accepted when it is verified,
@@ -261,6 +259,8 @@ fn failed_in_rollout(target: &Target<'_>, slot: &Slot<'_>) -> Option<UnixTime> {
 /// If a task of the slot has failed in the current rollout: its newest task with that specification, and the time.
 pub(super) fn failure<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Option<(&'a Task, UnixTime)> {
     let is_new = |task: &&Task| task.spec_version == target.service.spec_version && !target.is_outdated(task);
-    let newest = slot.tasks.iter().copied().rfind(is_new)?;
-    Some((newest, restart::failed_at(target.service, newest)?))
+    let attempts = || slot.tasks.iter().copied().filter(is_new);
+    // A restart of the old version between two attempts interrupts their history.
+    let failed_at = attempts().filter_map(|task| restart::failed_at(target.service, task)).min()?;
+    Some((attempts().next_back()?, failed_at))
 }

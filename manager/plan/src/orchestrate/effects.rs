@@ -4,10 +4,12 @@ use skep_domain::allocate::{self, host_ports};
 use skep_domain::round::draft::{Draft, PROVISIONAL, Reason};
 use skep_domain::round::slot_key::SlotKey;
 use skep_domain::services::slots::{Slot, SlotState};
-use skep_domain::{crash_loop, rollout, verification};
+use skep_domain::{rollout, verification};
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, HealthState, Replacement, ReplacementCause, Service, Task, TaskChange, TaskState};
+use skep_proto::v1::{
+    FailureAction, HealthState, Replacement, ReplacementCause, RestartCondition, Service, Task, TaskChange, TaskState,
+};
 use skep_state::State;
 
 use super::intent::Intent;
@@ -48,7 +50,7 @@ pub(super) fn create(
         SlotKey::Node(node) => (0, node.to_string(), node.to_string()),
     };
     let attempt = if slot.current.is_some() { slot.tasks.last().copied() } else { predecessor };
-    let continues_work = new.intent.is_none()
+    let follows_completed = new.intent.is_none()
         && predecessor.is_some_and(|old| old.health() == HealthState::Completed && old.spec_version == spec_version);
     draft.create_task(Task {
         name: [service.name(), &suffix, id.as_str()].join("."),
@@ -67,12 +69,12 @@ pub(super) fn create(
             .like
             .map_or_else(|| service.spec().task_http_listeners(), |model| model.http_listeners.clone()),
         not_before_ns: new.not_before.map_or(0, UnixTime::as_ns),
-        health: if continues_work { HealthState::Restarting } else { HealthState::Starting }.into(),
-        is_canary: is_canary_phase && new.like.is_none() && !continues_work,
+        health: if follows_completed { HealthState::Restarting } else { HealthState::Starting }.into(),
+        is_canary: is_canary_phase && new.like.is_none() && !follows_completed,
         job: service.is_job(),
         run: service.runs().number,
         history: attempt.and_then(|last| restart::history(service, last, spec_version, draft.now)).map(Box::new),
-        replaces: predecessor.map(|old| Box::new(replacement(service, old, new.intent, draft.now))),
+        replaces: predecessor.map(|old| Box::new(replacement(service, old, new.intent))),
         ..Task::default()
     });
     let text = match (new.intent.map(|intent| intent.cause), slot.state) {
@@ -85,7 +87,7 @@ pub(super) fn create(
     slot.state = SlotState::Live;
 }
 
-fn replacement(service: &Service, old: &Task, intent: Option<Intent>, now: UnixTime) -> Replacement {
+fn replacement(service: &Service, old: &Task, intent: Option<Intent>) -> Replacement {
     let cause = intent.map_or(ReplacementCause::Restart, |intent| intent.cause);
     let is_compared = cause == ReplacementCause::Update && !old.has_failed_check();
     let worked = old.is_verified() || old.serves();
@@ -95,17 +97,22 @@ fn replacement(service: &Service, old: &Task, intent: Option<Intent>, now: UnixT
         placed_ns: 0,
         order: intent.map(|intent| intent.order).unwrap_or_default().into(),
         worked,
-        may_complete: old.observed() == TaskState::Complete
-            || (verification::may_complete(old) && (!worked || exits_by_design(old, now))),
+        may_complete: may_be_meant_to_exit(service, old),
         must_pass_checks: (is_compared || (old.replaces().must_pass_checks && !old.is_verified()))
             && (!rollout::is_rollback(service) || old.serves())
             && rollout::config(service).failure_action() != FailureAction::Continue,
     }
 }
 
-/// Whether a task that may complete follows one that has done so after its work, and has not kept running since.
-fn exits_by_design(task: &Task, now: UnixTime) -> bool {
-    task.replaces().worked && now.since(task.meta().created_at()) < crash_loop::STABLE_RUN
+/// Whether nothing shows that the program of a slot keeps running.
+fn may_be_meant_to_exit(service: &Service, task: &Task) -> bool {
+    if task.observed() == TaskState::Complete || task.continues_work() {
+        return true;
+    }
+    // Without restarts, a mistake would leave the slot empty, so less evidence is enough.
+    let is_restarted = service.spec().task().restart().condition() == RestartCondition::Any;
+    let keeps_running = task.is_verified() || (task.serves() && !is_restarted);
+    verification::may_complete(task) && !keeps_running
 }
 
 /// Lets a prepared task start. Returns whether the state allows that: its addresses and volumes have no other owner.

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use skep_domain::crash_loop::{self, run_time};
 use skep_domain::defaults;
-use skep_domain::verification::MIN_WORK;
 use skep_proto::time::{UnixTime, duration_ns};
 use skep_proto::v1::{HealthState, RestartCondition, RestartHistory, RestartPolicy, Service, Task, TaskState};
 
@@ -38,14 +37,8 @@ pub(crate) fn delay_with_back_off(policy: &RestartPolicy, ended: &Task) -> Durat
     if ended.status().lost {
         return Duration::ZERO;
     }
-    let back_off = if run_time(ended) >= LONG_RUN {
-        Duration::ZERO
-    } else if ended.health() == HealthState::Completed && run_time(ended) < MIN_WORK {
-        // A worker that finds its queue empty must not keep the managers busy.
-        BACK_OFF_MIN
-    } else {
-        back_off(crash_loop::failures_until(ended))
-    };
+    let back_off =
+        if run_time(ended) < LONG_RUN { back_off(crash_loop::failures_until(ended)) } else { Duration::ZERO };
     defaults::restart_delay(policy).max(back_off)
 }
 
@@ -79,22 +72,26 @@ pub(crate) fn history(service: &Service, last: &Task, spec_version: u64, now: Un
             _ => last.history().first_failure_ns,
         },
         last_run_ns: duration_ns(run_time(last)),
+        first_serving_ns: match last.history().first_serving_ns {
+            0 if last.is_verified() => last.serving_ns,
+            earlier => earlier,
+        },
         failed_ns: failed_at(service, last).map_or(0, UnixTime::as_ns),
     })
 }
 
-/// When the first task of a slot failed in the current rollout. `newest`: its newest task with that specification.
-pub(crate) fn failed_at(service: &Service, newest: &Task) -> Option<UnixTime> {
-    let status = service.update_status.as_ref().filter(|_| newest.spec_version == service.spec_version)?;
+/// When a task, or the first of those that it restarts, failed in the current rollout.
+pub(crate) fn failed_at(service: &Service, task: &Task) -> Option<UnixTime> {
+    let status = service.update_status.as_ref().filter(|_| task.spec_version == service.spec_version)?;
     // No other task will show whether the specification works.
-    let is_lost_for_good = newest.health() == HealthState::Stopped && is_final(service, newest);
-    let own = if newest.health().is_failure() && newest.occupies_node() {
+    let is_lost_for_good = task.health() == HealthState::Stopped && is_final(service, task);
+    let own = if task.health().is_failure() && task.occupies_node() {
         // A task that does not answer fails each rollout that finds it so.
-        Some(newest.health_since().max(status.started_at()))
+        Some(task.health_since().max(status.started_at()))
     } else {
-        (newest.health().is_failure() || is_lost_for_good).then(|| newest.health_since())
+        (task.health().is_failure() || is_lost_for_good).then(|| task.health_since())
     };
-    let earlier = Some(newest.history().failed_at()).filter(|at| *at != UnixTime::EPOCH);
+    let earlier = Some(task.history().failed_at()).filter(|at| *at != UnixTime::EPOCH);
     earlier.into_iter().chain(own).find(|at| *at >= status.started_at())
 }
 

@@ -44,7 +44,7 @@ enum Outcome {
     InProgress,
     /// Its new task is verified, and the rollout waits until this time for the end of the old one.
     OldTaskStopping(UnixTime),
-    /// It has a verified task with the new specification, or needs none.
+    /// It has had a verified task with the new specification, or needs none.
     Updated,
     /// A new task has failed.
     Failed,
@@ -78,7 +78,7 @@ pub(super) fn poll(draft: &mut Draft<'_>) {
 fn enter(target: &Target<'_>, state: Rollout, details: &str, now: UnixTime) -> Service {
     let mut status = state.status(target.service, details, now);
     if target.state.cluster().is_some_and(|cluster| cluster.wire_version < formats::BLOCKED_ROLLOUTS) {
-        status.convert_to_wire_6();
+        status = rollout::in_wire_6(status, now);
     }
     Service { update_status: Some(status), ..target.service.clone() }
 }
@@ -144,7 +144,9 @@ fn outcome(target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Outcome {
         let gets_replaced = target.is_outdated(task) || awaits_other_order(target, task);
         return if gets_replaced { Outcome::InProgress } else { Outcome::Blocked };
     }
-    let works = slot.current.map_or(slot.state == SlotState::Done, Task::is_healthy);
+    // The tasks of a version that crashes now and then may never run all at once.
+    let was_verified = |task: &Task| task.is_healthy() || task.restarts_verified_task();
+    let works = slot.current.map_or(slot.state == SlotState::Done, was_verified);
     if !works || slot.successor.is_some() || is_outdated(target, slot) {
         return Outcome::InProgress;
     }

@@ -15,6 +15,9 @@
 //! | | `Failed`, if the change gave the containers other ports |
 //! | has tasks without a node | `Incomplete`; `Failed` if none runs |
 //! | has only healthy tasks | `Succeeded` |
+//!
+//! The limit without progress is six hours for a job that runs, and two minutes for a service that a deployment does not
+//! change. The delays and periods of the specification are added. The user's timeout replaces these limits.
 
 pub mod client;
 pub mod slots;

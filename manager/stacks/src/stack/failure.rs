@@ -9,7 +9,7 @@ use skep_plan::verdict::client::where_it_hangs;
 use skep_plan::verdict::{self, Change, Problem, Verdict, live_tasks};
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{HealthState, Service, ServiceProgress, Task, TaskState};
+use skep_proto::v1::{Service, ServiceProgress, Task, TaskState};
 use skep_state::State;
 
 /// The most tasks without a node that a result names.
@@ -124,11 +124,7 @@ impl Wording<'_> {
     /// Names the task that failed last, or else one with a failed check. `fallback`: the reason if there is none.
     fn with_failed_task(&self, what: &str, fallback: &str) -> DeploymentFailure {
         let Self { state, service, .. } = *self;
-        let has_failed = |task: &&Task| {
-            let exited_early =
-                task.observed() == TaskState::Complete && task.health() != HealthState::Completed && !service.is_job();
-            task.has_ended_by_itself() && (task.has_failed() || exited_early) && task.meta().updated_at() >= self.since
-        };
+        let has_failed = |task: &&Task| crash_loop::is_failure(task) && task.meta().updated_at() >= self.since;
         let last = self.tasks().filter(has_failed).max_by_key(|task| task.meta().updated_ns);
         let failing = || live_tasks(state, service).find(|task| task.has_failed_check() && !task.is_verified());
         match last.or_else(failing) {

@@ -120,7 +120,6 @@ impl State {
         self.check_addresses(KIND, &service.id, service_addresses(service), &Owner::Service(id.clone()))?;
         let meta = with_spec(now, meta, old.as_ref().is_some_and(|old| old.spec == service.spec));
         let mut new = Service { meta, ..service.clone() };
-        new.convert_from_wire_6();
         // A step of autoscaling changes the specification within its revision.
         let same_revision =
             old.as_ref().filter(|old| old.spec == service.spec || old.scaling_steps != service.scaling_steps);

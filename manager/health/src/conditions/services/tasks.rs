@@ -10,6 +10,7 @@ use skep_domain::crash_loop;
 use skep_domain::nodes::{is_lost, node_problem};
 use skep_domain::rollout::Rollout;
 use skep_domain::round::slot_key::SlotKey;
+use skep_domain::services::is_server;
 use skep_domain::services::slots::is_live;
 use skep_domain::verification::{is_available, shown_state};
 use skep_plan::orchestrate::restart::is_final;
@@ -131,8 +132,8 @@ impl ExaminedService<'_> {
         let task = self.final_task(slot).filter(|_| self.service.runs.is_none())?;
         let spec = self.service.spec();
         // A program may end by itself if its policy allows that, unless clients expect it at a port.
-        let is_server = spec.endpoint.as_ref().is_some_and(|endpoint| !endpoint.ports.is_empty());
-        let must_run = !spec.is_job() && (is_server || spec.task().restart().condition() == RestartCondition::Any);
+        let must_run =
+            !spec.is_job() && (is_server(self.service) || spec.task().restart().condition() == RestartCondition::Any);
         let verb = match task.observed() {
             TaskState::Complete if must_run => "logs",
             TaskState::Complete => return None,
