@@ -114,7 +114,10 @@ fn normalize(engine: Engine, step: Step, seen: &mut Observation) {
     }
     match engine {
         Engine::Skep => undo_intended_differences(step, seen),
-        Engine::Docker => remove_repeated_writes(&mut seen.events),
+        Engine::Docker => {
+            remove_repeated_writes(&mut seen.events);
+            undo_late_completion(seen);
+        }
     }
 }
 
@@ -122,6 +125,16 @@ fn normalize(engine: Engine, step: Step, seen: &mut Observation) {
 fn remove_repeated_writes(events: &mut Vec<String>) {
     let later = events.split_off(events.len().min(1));
     events.extend(later.into_iter().filter(|attributes| !attributes.is_empty()));
+}
+
+/// Docker sometimes completes an update after it has rolled it back, and overwrites the result.
+fn undo_late_completion(seen: &mut Observation) {
+    let late = "updatestate.new=completed updatestate.old=rollback_completed";
+    let is_overwritten = seen.events.last().is_some_and(|attributes| attributes == late);
+    seen.events.retain(|attributes| attributes != late);
+    if let Some(status) = seen.status.as_mut().filter(|_| is_overwritten) {
+        (status.state, status.message) = ("rollback_completed".to_owned(), "rollback completed".to_owned());
+    }
 }
 
 /// Gives an observation of Skep the values of Docker where `docs/compatibility.md` says that they differ.

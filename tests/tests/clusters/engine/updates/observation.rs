@@ -41,7 +41,7 @@ impl Observation {
 
 #[derive(Debug, PartialEq)]
 pub(super) struct UpdateStatus {
-    state: String,
+    pub(super) state: String,
     pub(super) message: String,
     has_started_at: bool,
     has_completed_at: bool,
