@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use skep_domain::rollout::Rollout;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskState, UpdateOrder};
 
@@ -243,8 +244,9 @@ impl Gap {
 
     fn is_closed_by(&self, other: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
         let has_failed = other.has_ended_after(self.since - REACTION_TIME) && !other.has_ended_as(End::Stopped);
-        // It misses its readiness timeout, and the user has asked to go on after failures.
-        let is_given_up = other.workload.program == Behaviour::Warming && tolerates_failures(service);
+        // It misses its readiness timeout, which holds up only a rollout that tolerates no failures.
+        let is_awaited = Rollout::of(service) != Rollout::Done && !tolerates_failures(service);
+        let is_given_up = other.workload.program == Behaviour::Warming && !is_awaited;
         other.serves(view.now) || has_failed || (other.runs() && (other.workload.is_broken() || is_given_up))
     }
 }

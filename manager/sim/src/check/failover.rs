@@ -78,6 +78,7 @@ impl Failovers {
             findings
                 .check(Violation::NeedlessFailover)
                 .exempt_if(had_other_faults || standby.clock.is_wrong(), Exemption::MachineFault)
+                .exempt_if(history.has_data_fault(volume.name(), UnixTime::EPOCH), Exemption::DataFault)
                 .require(
                     absence + 2 * REACTION_TIME >= MAX_ABSENCE,
                     format_args!("the daemon of {} was away for {absence:.1?}", primary.name),
@@ -98,9 +99,11 @@ impl FencedPair {
         let (standby, since) = (&view.world.machines[&self.standby], self.at - REACTION_TIME);
         let is_ready = self.was_in_sync && view.is_usable(&self.standby, since) && standby.reaches_peers();
         let has_room = suits(standby, volume, view) && !users(volume, view).any(needs_room);
+        // The absence of a daemon is counted from a time on the standby's clock.
+        let is_mistimed = !view.world.machines[&self.primary].is_unreachable && standby.clock.is_wrong();
         findings
             .check(Violation::NoStandbyFailover)
-            .exempt_if(!is_ready, Exemption::MachineFault)
+            .exempt_if(!is_ready || is_mistimed, Exemption::MachineFault)
             .exempt_if(history.has_data_fault(volume.name(), UnixTime::EPOCH), Exemption::DataFault)
             .exempt_if(has_changed(volume, since, view), Exemption::Request)
             .exempt_if(history.was_node_updated(&self.standby, since), Exemption::NodeUpdate)

@@ -8,6 +8,10 @@ use crate::world::TaskProcess;
 
 pub(super) fn check_start(new: &TaskProcess, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
     let (spec, node) = (&new.workload.spec, new.node());
+    // The managers give a one-off task constraints of their own.
+    if spec.one_off.is_some() {
+        return;
+    }
     let since = view.now - REACTION_TIME.max(history.slack());
     // A machine without managers restarts its containers as it was last told.
     let exemption = (!is_under_control(&view.world.machines[node], since))
@@ -23,7 +27,7 @@ pub(super) fn check_start(new: &TaskProcess, history: &History, view: ClusterVie
         .require(is_allowed, new);
 
     let limit = spec.placement().max_replicas as usize;
-    if limit != 0 && spec.one_off.is_none() {
+    if limit != 0 {
         let counts = |other: &&TaskProcess| {
             other.task().service_id == new.task().service_id
                 && other.node() == node

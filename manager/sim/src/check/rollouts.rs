@@ -104,8 +104,12 @@ impl Rollouts {
             if revision.number != service.revision {
                 revision.advance(service, history, view, findings);
             }
-            if let Some(change) = revision.change.as_mut().filter(|change| change.stage == Stage::Active) {
-                change.observe(service, history, view, findings);
+            let Some(change) = &mut revision.change else { continue };
+            match change.stage {
+                Stage::Active => change.observe(service, history, view, findings),
+                // The user has resumed it with a request that changes nothing.
+                Stage::Paused(_) if Rollout::of(service) != Rollout::Paused => change.stage = Stage::Ended,
+                Stage::Paused(_) | Stage::Ended => {}
             }
         }
     }
