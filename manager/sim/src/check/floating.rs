@@ -6,7 +6,6 @@ use skep_domain::routing::floating;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::FloatingIp;
 
-use super::history::History;
 use super::{ClusterView, Exemption, Findings, Mark, Violation};
 use crate::script::{ScriptStep, UserRequest};
 use crate::world::NodeMachine;
@@ -37,7 +36,7 @@ impl FloatingCheck {
         }
     }
 
-    pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
         if !self.is_used {
             return;
         }
@@ -48,11 +47,9 @@ impl FloatingCheck {
         let takeovers = &view.world.takeovers;
         for takeover in &takeovers[std::mem::replace(&mut self.checked_takeovers, takeovers.len())..] {
             findings.mark_if(takeover.node != takeovers[0].node, Mark::FloatingIpMoved);
-            // A known limit: a restored list of voters may share no majority with the later one.
             findings
                 .check(Violation::TwoHolders)
                 .exempt_if(self.may_have_rival_lists(view), Exemption::Restore)
-                .exempt_for(history.restore(view.now - TAKEOVER_TIME))
                 .require(takeover.rivals.is_empty(), format_args!("{} and {:?}", takeover.node, takeover.rivals));
         }
         self.check_holder(&list, view, findings);

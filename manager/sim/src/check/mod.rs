@@ -347,7 +347,7 @@ impl Checkers {
         self.schedules.check(history, view, findings);
         self.requests.check(history, view, findings);
         self.stops.check(view, findings);
-        self.floating.check(history, view, findings);
+        self.floating.check(view, findings);
         self.standbys.check_fences(view, findings);
     }
 
