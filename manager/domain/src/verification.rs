@@ -44,15 +44,17 @@ pub fn run(draft: &mut Draft<'_>) {
     let view = draft.state.clone();
     for (id, tasks) in view.unverified_tasks() {
         let Some(service) = view.service(id) else { continue };
+        // The new tasks of a rollout can fail a check at any time. Others only wait, and are due in this order.
+        let has_checks = Rollout::of(&service) != Rollout::Done;
         for task in tasks {
-            if advance(draft, &view, &service, task).is_break() {
+            if advance(draft, &view, &service, task).is_break() && !has_checks {
                 break;
             }
         }
     }
 }
 
-/// Breaks if the task is monitored and not due yet. The remaining tasks of its service are due even later.
+/// Breaks if the task is monitored, and not due yet.
 fn advance(draft: &mut Draft<'_>, view: &State, service: &Service, task: &Task) -> ControlFlow<()> {
     let change = TaskChange { id: task.id.clone(), ..TaskChange::default() };
     if let Some(failure_reason) = next_failure_reason(view, task, draft.now) {

@@ -259,11 +259,8 @@ fn finished<'a>(service: &Service, tasks: &[&'a Task]) -> Vec<&'a Task> {
     let policy = service.spec().task().restart();
     let mut slots: BTreeMap<SlotKey<'_>, Vec<&Task>> = BTreeMap::new();
     tasks.iter().filter(|task| !task.withdrawn).for_each(|task| slots.entry(SlotKey::of(task)).or_default().push(task));
-    // After a restore, a node may report that a task was shut down, although no manager remembers that order.
-    let ended = |task: &Task| match task.observed() {
-        TaskState::Complete | TaskState::Failed | TaskState::Rejected => true,
-        state => state == TaskState::Shutdown && task.has_ended_by_itself(),
-    };
+    // A success counts also if the managers were about to stop the task.
+    let ended = |task: &Task| task.has_ended_by_itself() || task.observed() == TaskState::Complete;
     let last = slots.values().filter_map(|tasks| {
         let last = *tasks.iter().max_by_key(|task| task.meta().created_ns)?;
         let finished = restart::delay_if_allowed(policy, last).is_none();

@@ -34,6 +34,8 @@ struct Ended {
     expected: Expected,
     /// Whether a task of its slot has had no node or no address since then.
     has_lacked_room: bool,
+    /// Whether a task of the series has ended beside the old task of its slot. It then does not count as a restart.
+    has_withdrawn_attempt: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,6 +77,9 @@ impl Ended {
             series_start: series.last()?.task().meta().created_at(),
             expected,
             has_lacked_room: false,
+            has_withdrawn_attempt: series[1..]
+                .iter()
+                .any(|earlier| ran_beside_old_task(earlier, end_of(earlier), view)),
         })
     }
 
@@ -96,7 +101,8 @@ impl Ended {
             }
             Expected::Either => findings.check(Violation::RestartAttempts).skip(Exemption::Borderline),
             Expected::Restart { shortest, longest } => {
-                let exemption = exemption.or(is_attempt(old, service, view).then_some(Exemption::Rollout));
+                // A rollout may make no further attempt, or one at once.
+                let exemption = exemption.or(ran_beside_old_task(old, old.started, view).then_some(Exemption::Rollout));
                 findings.check(Violation::RestartDelay).exempt_for(exemption).require(
                     waited.is_none_or(|time| time >= shortest),
                     format_args!("{old} is restarted after {:.1?}, and not {shortest:?}", waited.unwrap_or_default()),
@@ -127,6 +133,7 @@ impl Ended {
         (UnixTime::from_ns(service.revision_ns) > self.series_start)
             .then_some(Exemption::Request)
             .or(has_to_leave.then_some(Exemption::NodeUpdate))
+            .or(self.has_withdrawn_attempt.then_some(Exemption::Rollout))
             .or_else(|| history.disturbance(service, since, view))
             .or_else(|| history.start_failure(service, since, view))
     }
@@ -191,12 +198,12 @@ fn attempts(policy: &RestartPolicy, series: &[&TaskProcess], slack: Duration) ->
     (within(window.saturating_sub(slack)), within(window + slack))
 }
 
-/// Whether a process ran beside the old one of its slot. A rollout may make no further attempt, or one at once.
-fn is_attempt(attempt: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
-    view.world.processes_of(service).any(|other| {
-        other.slot() == attempt.slot()
-            && other.started < attempt.started
-            && (other.runs() || other.has_ended_after(attempt.started))
+/// Whether an earlier process of the same slot still ran at this moment.
+fn ran_beside_old_task(process: &TaskProcess, moment: UnixTime, view: ClusterView<'_>) -> bool {
+    view.world.processes.iter().any(|other| {
+        other.slot() == process.slot()
+            && other.started < process.started
+            && (other.runs() || other.has_ended_after(moment))
     })
 }
 
