@@ -22,7 +22,6 @@ use crate::facts::{are_credible, failed_requests, has_memory_kill};
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_lost, is_silent, node_state};
 use crate::rollout::{self, Rollout};
 use crate::round::draft::Draft;
-use crate::services;
 
 /// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
 pub const IMAGE_TIMEOUT: Duration = Duration::from_mins(30);
@@ -101,7 +100,7 @@ fn timeout(task: &Task) -> Option<(UnixTime, HealthState)> {
 /// |---|---|
 /// | ended within the monitoring period, and [replaces a program that keeps running](may_complete) | no |
 /// | is not restarted after an exit with 0 | yes |
-/// | belongs to a [server](services::is_server), or ran for less than [`MIN_WORK`] | no |
+/// | belongs to a [server](is_server), or ran for less than [`MIN_WORK`] | no |
 /// | otherwise | yes |
 fn has_done_its_work(service: &Service, task: &Task) -> bool {
     if task.observed() != TaskState::Complete {
@@ -113,7 +112,12 @@ fn has_done_its_work(service: &Service, task: &Task) -> bool {
         return false;
     }
     let is_restarted = service.spec().task().restart().condition() == RestartCondition::Any;
-    !is_restarted || (!services::is_server(service) && served >= Some(MIN_WORK))
+    !is_restarted || (!is_server(service) && served >= Some(MIN_WORK))
+}
+
+/// Whether clients expect the tasks of a service at a published port or a host name, so that they must keep running.
+pub fn is_server(service: &Service) -> bool {
+    !service.spec().endpoint().ports.is_empty() || service.spec().task_http_port().is_some()
 }
 
 /// Whether an early exit with 0 may be by design. It is not if the task replaces a program that keeps running, or is a

@@ -29,7 +29,7 @@ mod world;
 pub use check::{Coverage, Violation};
 pub use generate::{Feature, generate};
 pub use managers::Log;
-pub use search::{Search, Summary};
+pub use search::{SeedSearch, Summary};
 pub use shrink::shrink;
 pub use simulation::{Outcome, RunOptions, run};
 pub use stepper::Stepper;

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use itertools::Itertools as _;
-use skep_sim::{Feature, RunOptions, Search, Violation, generate, run, shrink};
+use skep_sim::{Feature, RunOptions, SeedSearch, Violation, generate, run, shrink};
 use strum::VariantArray as _;
 
 const USAGE: &str = "\
@@ -92,7 +92,7 @@ impl Arguments {
         std::panic::set_hook(Box::new(|_| {}));
         let began = Instant::now();
         let threads = self.threads.map_or_else(std::thread::available_parallelism, Ok)?;
-        let search = Search { seeds, features: &self.features, compare: self.options.compare, threads };
+        let search = SeedSearch { seeds, features: &self.features, compare: self.options.compare, threads };
         let mut summary = search.run()?;
         summary.failures.retain(|violation, _| violation.to_string().contains(&self.only));
 

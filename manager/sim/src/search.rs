@@ -17,7 +17,7 @@ const COMPARE_INTERVAL: u64 = 16;
 
 /// A range of seeds, and how to run them.
 #[derive(Debug)]
-pub struct Search<'a> {
+pub struct SeedSearch<'a> {
     /// The seeds.
     pub seeds: Range<u64>,
     /// The features that they may use.
@@ -39,7 +39,7 @@ pub struct Summary {
     pub elapsed: Duration,
 }
 
-impl Search<'_> {
+impl SeedSearch<'_> {
     /// Runs all seeds.
     ///
     /// # Errors

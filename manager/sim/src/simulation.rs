@@ -18,7 +18,8 @@ use crate::world::{NodeMachine, World};
 const START: UnixTime = UnixTime::from_ns(1_800_000_000 * NS_PER_SECOND);
 /// How often `settle` looks whether the cluster has converged.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(30);
-/// Enough for an update in which five nodes download a large image in turn, with its monitor time. Restart delays are added.
+/// Enough for an update in which five nodes download a large image in turn, with its monitor time. Restart delays are
+/// added.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(9);
 /// More events in one `run`, for each of its seconds and ten more, are an endless loop.
 const MAX_EVENTS_PER_SECOND: u64 = 100;

@@ -4,7 +4,7 @@
 use std::fs;
 use std::num::NonZeroUsize;
 
-use skep_sim::{Feature, RunOptions, Search, generate, run, shrink};
+use skep_sim::{Feature, RunOptions, SeedSearch, generate, run, shrink};
 use strum::VariantArray as _;
 
 const SEEDS: u64 = 300;
@@ -28,7 +28,8 @@ fn scripts_have_their_expected_output() {
 
 #[test]
 fn fixed_seeds_break_no_promise_and_test_each_one() {
-    let search = Search { seeds: 0..SEEDS, features: Feature::VARIANTS, compare: false, threads: NonZeroUsize::MIN };
+    let search =
+        SeedSearch { seeds: 0..SEEDS, features: Feature::VARIANTS, compare: false, threads: NonZeroUsize::MIN };
     let summary = search.run().unwrap();
     if let Some((violation, seeds)) = summary.failures.first_key_value() {
         let seed = *seeds.first().unwrap();

@@ -1,5 +1,5 @@
-//! What a node decides about its encrypted paths to other nodes: which of them work ([`probes`]), and which peer carries
-//! the packets of which address ([`routes`]).
+//! What a node decides about its encrypted paths to other nodes: which of them work ([`probes`]), and which peer
+//! carries the packets of which address ([`routes`]).
 //!
 //! Pure: the tunnel's process (`skep-tunnel`) and the simulator send the probes, and call these decisions.
 

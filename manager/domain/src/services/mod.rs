@@ -20,8 +20,3 @@ pub fn listed_services(state: &State) -> impl Iterator<Item = &Arc<Service>> {
 pub fn stack_of(service: &Service) -> Option<&str> {
     service.spec().annotations().stack().filter(|_| !service.is_hidden())
 }
-
-/// Whether clients expect the tasks of a service at a published port or a host name, so that they must keep running.
-pub fn is_server(service: &Service) -> bool {
-    !service.spec().endpoint().ports.is_empty() || service.spec().task_http_port().is_some()
-}

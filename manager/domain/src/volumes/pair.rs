@@ -175,8 +175,8 @@ pub fn failover_of<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Option<Fail
     volumes.filter_map(Volume::wanted_failover).max()
 }
 
-/// Whether a task has ended with the lease of one of its volumes, whose standby has then taken over. A node whose daemon
-/// hangs does not report that.
+/// Whether a task has ended with the lease of one of its volumes, whose standby has then taken over. A node whose
+/// daemon hangs does not report that.
 pub fn was_killed_by_fence(state: &State, task: &Task) -> bool {
     let has_ended_its_lease = |record: &VolumeMove| {
         record.source_node_id == task.node_id

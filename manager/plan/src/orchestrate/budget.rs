@@ -1,7 +1,7 @@
 //! Limits how many slots of a service are replaced at a time, for all causes together.
 //!
 //! The limit is the `parallelism` of the update or rollback. It is 1 while a service with automatic updates has no
-//! verified task. Each slot has one [`Phase`], which says what it takes from the budget:
+//! verified task. Each slot has one [`SlotPhase`], which says what it takes from the budget:
 //!
 //! | phase | the slot | counts as |
 //! |---|---|---|
@@ -40,7 +40,7 @@ const DOWN_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Where a slot is in the replacement of its task. The module's table describes the variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum SlotPhase {
     Idle,
     Preparing,
     Unscheduled,
@@ -96,13 +96,13 @@ impl SlotBudget {
         budget
     }
 
-    fn count(&mut self, target: &Target<'_>, phase: Phase, now: UnixTime) {
+    fn count(&mut self, target: &Target<'_>, phase: SlotPhase, now: UnixTime) {
         match phase {
-            Phase::Idle | Phase::Abandoned => {}
-            Phase::Preparing => self.preparing += 1,
-            Phase::Unscheduled => self.unscheduled += 1,
-            Phase::Verifying => self.verifying += 1,
-            Phase::Decided { at } => {
+            SlotPhase::Idle | SlotPhase::Abandoned => {}
+            SlotPhase::Preparing => self.preparing += 1,
+            SlotPhase::Unscheduled => self.unscheduled += 1,
+            SlotPhase::Verifying => self.verifying += 1,
+            SlotPhase::Decided { at } => {
                 let is_of_this_rollout = at >= target.service.update_status().started_at();
                 let delay_end = at + rollout::config(target.service).delay();
                 if is_of_this_rollout && now < delay_end {
@@ -110,7 +110,7 @@ impl SlotBudget {
                     self.changes_at(delay_end);
                 }
             }
-            Phase::Down { until } => {
+            SlotPhase::Down { until } => {
                 self.down += 1;
                 if let Some(until) = until {
                     self.changes_at(until);
@@ -123,15 +123,15 @@ impl SlotBudget {
         self.next_change = Some(self.next_change.map_or(at, |earlier| earlier.min(at)));
     }
 
-    fn phase_of(&mut self, target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Phase {
+    fn phase_of(&mut self, target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> SlotPhase {
         if let Some(at) = failed_in_rollout(target, slot) {
-            return Phase::Decided { at };
+            return SlotPhase::Decided { at };
         }
         let Some(current) = slot.current else { return phase_without_task(target, slot) };
         let newest = slot.successor.unwrap_or(current);
         if let Some(deadline) = verification::silence_deadline(target.state, target.service, newest) {
             if deadline <= now {
-                return Phase::Abandoned;
+                return SlotPhase::Abandoned;
             }
             self.changes_at(deadline);
         }
@@ -141,27 +141,27 @@ impl SlotBudget {
         }
     }
 
-    fn phase_with_one_task(&self, target: &Target<'_>, task: &Task, now: UnixTime) -> Phase {
+    fn phase_with_one_task(&self, target: &Target<'_>, task: &Task, now: UnixTime) -> SlotPhase {
         // A task that waits for a move starts soon.
         let has_no_node = task.is_blocked() && task.wait() != Wait::Move;
         if has_no_node || is_lost(target.state, task) {
-            Phase::Abandoned
+            SlotPhase::Abandoned
         } else if is_of_active_rollout(target, task) {
             self.phase_with_new_task(task)
         } else if task.is_ready() {
-            Phase::Idle
+            SlotPhase::Idle
         } else {
-            phase_if_awaited(target, task, now).unwrap_or(Phase::Abandoned)
+            phase_if_awaited(target, task, now).unwrap_or(SlotPhase::Abandoned)
         }
     }
 
-    fn phase_with_new_task(&self, task: &Task) -> Phase {
+    fn phase_with_new_task(&self, task: &Task) -> SlotPhase {
         if !self.accepts(task) && !task.is_between_runs() {
-            return Phase::Verifying;
+            return SlotPhase::Verifying;
         }
         // A restart does not begin the delay again.
         let first = Some(task.history().first_serving_at()).filter(|at| *at != UnixTime::EPOCH);
-        Phase::Decided { at: first.unwrap_or(task.serving_since()) }
+        SlotPhase::Decided { at: first.unwrap_or(task.serving_since()) }
     }
 
     /// Whether a task with the current specification has shown enough. The first one is accepted when it is verified,
@@ -201,43 +201,43 @@ impl SlotBudget {
     }
 }
 
-fn phase_without_task(target: &Target<'_>, slot: &Slot<'_>) -> Phase {
+fn phase_without_task(target: &Target<'_>, slot: &Slot<'_>) -> SlotPhase {
     let gets_new_version = match slot.last() {
         Some(last) => is_of_active_rollout(target, last),
         None => Rollout::of(target.service).is_active(),
     };
     if slot.state == SlotState::Done {
-        Phase::Idle
+        SlotPhase::Idle
     } else if gets_new_version {
-        Phase::Verifying
+        SlotPhase::Verifying
     } else {
-        Phase::Down { until: None }
+        SlotPhase::Down { until: None }
     }
 }
 
-fn phase_with_successor(target: &Target<'_>, old: &Task, new: &Task, now: UnixTime) -> Phase {
+fn phase_with_successor(target: &Target<'_>, old: &Task, new: &Task, now: UnixTime) -> SlotPhase {
     if new.is_blocked() {
         let awaits_old = phase_if_awaited(target, old, now).filter(|_| old.occupies_node());
-        return awaits_old.unwrap_or(Phase::Unscheduled);
+        return awaits_old.unwrap_or(SlotPhase::Unscheduled);
     }
     if !is_available(target.state, old) {
-        Phase::Verifying
+        SlotPhase::Verifying
     } else if crash_loop::is_looping(new, now) {
-        Phase::Abandoned
+        SlotPhase::Abandoned
     } else if new.is_prepared() {
-        Phase::Preparing
+        SlotPhase::Preparing
     } else {
-        Phase::Verifying
+        SlotPhase::Verifying
     }
 }
 
-/// [`Phase::Down`], if other slots have to wait until this task is ready.
-fn phase_if_awaited(target: &Target<'_>, task: &Task, now: UnixTime) -> Option<Phase> {
+/// [`SlotPhase::Down`], if other slots have to wait until this task is ready.
+fn phase_if_awaited(target: &Target<'_>, task: &Task, now: UnixTime) -> Option<SlotPhase> {
     // A task that has replaced a working one is awaited, even if earlier successors have failed.
     let replaces_working_task = task.replaces().worked && task.replaces().cause() != ReplacementCause::Restart;
     let is_hopeless = is_lost(target.state, task) || (crash_loop::is_looping(task, now) && !replaces_working_task);
     let until = task.meta().created_at() + DOWN_TIMEOUT;
-    (!task.is_ready() && !is_hopeless && now < until).then_some(Phase::Down { until: Some(until) })
+    (!task.is_ready() && !is_hopeless && now < until).then_some(SlotPhase::Down { until: Some(until) })
 }
 
 fn is_of_active_rollout(target: &Target<'_>, task: &Task) -> bool {

@@ -1,6 +1,6 @@
 //! Takes a rollout from state to state. It reads the stored health of the new tasks, and has no timeouts for them.
 //!
-//! Each slot has one [`Outcome`], and the first row that applies decides:
+//! Each slot has one [`SlotOutcome`], and the first row that applies decides:
 //!
 //! | from | if | to |
 //! |---|---|---|
@@ -40,7 +40,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a rollout has achieved in a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum SlotOutcome {
     InProgress,
     /// Its new task is verified, and the rollout waits until this time for the end of the old one.
     OldTaskStopping(UnixTime),
@@ -110,13 +110,13 @@ fn end(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> Option<
     let (now, mut failed) = (draft.now, 0);
     for slot in slots.values() {
         match outcome(target, slot, now) {
-            Outcome::InProgress => return None,
-            Outcome::OldTaskStopping(until) => {
+            SlotOutcome::InProgress => return None,
+            SlotOutcome::OldTaskStopping(until) => {
                 draft.wake_at(until);
                 return None;
             }
-            Outcome::Failed => failed += 1,
-            Outcome::Updated | Outcome::Blocked => {}
+            SlotOutcome::Failed => failed += 1,
+            SlotOutcome::Updated | SlotOutcome::Blocked => {}
         }
     }
     let blocked: Vec<&Task> = slots.values().filter_map(|slot| blocked_task(target, slot, now)).collect();
@@ -136,24 +136,24 @@ fn end(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> Option<
     Some(enter(target, state, &details, now))
 }
 
-fn outcome(target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Outcome {
+fn outcome(target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> SlotOutcome {
     if failure(target, slot).is_some() {
-        return Outcome::Failed;
+        return SlotOutcome::Failed;
     }
     if let Some(task) = blocked_task(target, slot, now) {
         let gets_replaced = target.is_outdated(task) || awaits_other_order(target, task);
-        return if gets_replaced { Outcome::InProgress } else { Outcome::Blocked };
+        return if gets_replaced { SlotOutcome::InProgress } else { SlotOutcome::Blocked };
     }
     // The tasks of a version that crashes now and then may never run all at once.
     let was_verified = |task: &Task| task.is_healthy() || task.restarts_verified_task();
     let works = slot.current.map_or(slot.state == SlotState::Done, was_verified);
     if !works || slot.successor.is_some() || is_outdated(target, slot) {
-        return Outcome::InProgress;
+        return SlotOutcome::InProgress;
     }
     // Clients expect the old version to be gone. But one long request must not delay the result.
     let stopping = slot.stopping.iter().filter(|old| !is_lost(target.state, old));
     let until = stopping.map(|old| old.deregistered_at() + defaults::MONITOR).max();
-    until.filter(|until| now < *until).map_or(Outcome::Updated, Outcome::OldTaskStopping)
+    until.filter(|until| now < *until).map_or(SlotOutcome::Updated, SlotOutcome::OldTaskStopping)
 }
 
 /// Whether a slot waits for its update, or nothing has shown that the specification works: no new task has a node.

@@ -1,7 +1,7 @@
 //! The one way to replace a task. The successor is created first, and is the reservation: a task that serves is stopped
 //! only when its successor has a node, its addresses and the image.
 //!
-//! Each round finds the [`Stage`] of a slot, and takes the first step that applies. Otherwise the slot waits. An
+//! Each round finds the [`SlotStage`] of a slot, and takes the first step that applies. Otherwise the slot waits. An
 //! *intent* is a reason to replace the old task: an update, an eviction or rebalancing ([`Intent`]). Steps marked *
 //! also wait until the [`budget`](super::budget) allows them.
 //!
@@ -70,7 +70,7 @@ impl SlotStep<'_> {
 
 /// How far the replacement of a slot's task is. The module's table describes the variants.
 #[derive(Debug, Clone, Copy)]
-enum Stage<'a> {
+enum SlotStage<'a> {
     NoTask,
     Steady,
     NeedsSuccessor { old: &'a Task, intent: Intent },
@@ -83,13 +83,13 @@ enum Stage<'a> {
 /// Decides the next step of a slot.
 pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget, now: UnixTime) -> SlotStep<'a> {
     match stage(target, slot, budget) {
-        Stage::NoTask => fill(target, slot, budget),
-        Stage::Steady => SlotStep::Wait,
-        Stage::NeedsSuccessor { old, intent } => create_successor(target, slot, old, intent, budget, now),
-        Stage::SuccessorObsolete { new, reason } => SlotStep::Withdraw(new, reason),
-        Stage::SuccessorUnscheduled { old, new, intent } => make_room(target, old, new, intent, budget),
-        Stage::SuccessorPrepared { old, new } => hand_over(target, old, new, budget),
-        Stage::SuccessorStarted { old, new } => {
+        SlotStage::NoTask => fill(target, slot, budget),
+        SlotStage::Steady => SlotStep::Wait,
+        SlotStage::NeedsSuccessor { old, intent } => create_successor(target, slot, old, intent, budget, now),
+        SlotStage::SuccessorObsolete { new, reason } => SlotStep::Withdraw(new, reason),
+        SlotStage::SuccessorUnscheduled { old, new, intent } => make_room(target, old, new, intent, budget),
+        SlotStage::SuccessorPrepared { old, new } => hand_over(target, old, new, budget),
+        SlotStage::SuccessorStarted { old, new } => {
             let has_known_spec = new.replaces().cause() != ReplacementCause::Update;
             let is_good = budget.accepts(new) || (has_known_spec && new.serves());
             SlotStep::Stop(old, "the new task is ready").only_if(is_good)
@@ -97,16 +97,16 @@ pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBu
     }
 }
 
-fn stage<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &SlotBudget) -> Stage<'a> {
-    let Some(old) = slot.current else { return Stage::NoTask };
+fn stage<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &SlotBudget) -> SlotStage<'a> {
+    let Some(old) = slot.current else { return SlotStage::NoTask };
     let intent = Intent::of(target, old);
     let Some(new) = slot.successor else {
         return match intent.filter(|_| !old.is_prepared()) {
-            Some(intent) => Stage::NeedsSuccessor { old, intent },
-            None => Stage::Steady,
+            Some(intent) => SlotStage::NeedsSuccessor { old, intent },
+            None => SlotStage::Steady,
         };
     };
-    let obsolete = |reason| Stage::SuccessorObsolete { new, reason };
+    let obsolete = |reason| SlotStage::SuccessorObsolete { new, reason };
     if new.replaces().cause() == ReplacementCause::Update {
         if target.is_outdated(new) {
             return obsolete(OUTDATED);
@@ -117,7 +117,7 @@ fn stage<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &SlotBudget) -> Stage
         }
     }
     if !new.is_prepared() {
-        return Stage::SuccessorStarted { old, new };
+        return SlotStage::SuccessorStarted { old, new };
     }
     let Some(intent) = intent.filter(|intent| intent.cause == new.replaces().cause()) else {
         return obsolete("the old task is kept");
@@ -125,13 +125,13 @@ fn stage<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &SlotBudget) -> Stage
     if new.replaces().order() == ReplacementOrder::StopFirst && intent.order == ReplacementOrder::StartFirst {
         obsolete("the update order changed to start-first")
     } else if new.is_blocked() {
-        Stage::SuccessorUnscheduled { old, new, intent }
+        SlotStage::SuccessorUnscheduled { old, new, intent }
     } else {
-        Stage::SuccessorPrepared { old, new }
+        SlotStage::SuccessorPrepared { old, new }
     }
 }
 
-/// The step in [`Stage::NoTask`].
+/// The step in [`SlotStage::NoTask`].
 fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget) -> SlotStep<'a> {
     let last = slot.last();
     let like = last.filter(|last| keeps_spec(target, last));
@@ -152,7 +152,7 @@ fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget) -> Sl
     }
 }
 
-/// The step in [`Stage::NeedsSuccessor`].
+/// The step in [`SlotStage::NeedsSuccessor`].
 fn create_successor<'a>(
     target: &Target<'_>,
     slot: &Slot<'a>,
@@ -202,7 +202,7 @@ fn successor<'a>(target: &Target<'_>, old: &'a Task, intent: Intent) -> NewTask<
     NewTask { intent: Some(intent), like: has_same_spec.then_some(old), not_before: None }
 }
 
-/// The step in [`Stage::SuccessorUnscheduled`].
+/// The step in [`SlotStage::SuccessorUnscheduled`].
 fn make_room<'a>(
     target: &Target<'_>,
     old: &'a Task,
@@ -252,7 +252,7 @@ fn may_stop_first(target: &Target<'_>) -> bool {
         || service.spec().task().placement().max_replicas != 0
 }
 
-/// The step in [`Stage::SuccessorPrepared`].
+/// The step in [`SlotStage::SuccessorPrepared`].
 fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut SlotBudget) -> SlotStep<'a> {
     let old_serves = is_available(target.state, old);
     let order = effective_order(old, new);

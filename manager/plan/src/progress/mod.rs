@@ -12,9 +12,9 @@ use skep_domain::facts::is_stuck;
 use skep_domain::nodes::{is_silent, node_state};
 use skep_domain::rollout::{self, Rollout};
 use skep_domain::round::slot_key::SlotKey;
+use skep_domain::services::jobs;
 use skep_domain::services::target::Target;
-use skep_domain::services::{self, jobs};
-use skep_domain::verification::shown_state;
+use skep_domain::verification::{is_server, shown_state};
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
@@ -217,7 +217,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
             format!("a task failed and the restart policy does not restart it: {}", task.error())
         }
         // Clients expect the program at its ports.
-        _ if !finished.is_empty() && !service.is_job() && services::is_server(service) => {
+        _ if !finished.is_empty() && !service.is_job() && is_server(service) => {
             "a task with published ports exited with code 0, and the restart policy does not restart it".to_owned()
         }
         _ => String::new(),

@@ -10,19 +10,19 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, ServiceProgress, Task, TaskProgress, TaskState};
 use skep_state::State;
 
-use super::{Change, Problem, Verdict};
+use super::{AwaitedChange, Problem, Verdict};
 use crate::orchestrate::settle::STOP_TIMEOUT;
 use crate::progress;
 
 /// The progress of the last change of a service. It is `converged` or `stopped` when the verdict is final.
 pub fn progress(state: &State, service: &Service, now: UnixTime) -> ServiceProgress {
     let progress = progress::of(state, service);
-    let change = Change {
+    let change = AwaitedChange {
         made_at: UnixTime::from_ns(service.revision_ns),
         affects_service: true,
         // Rebalancing begins without a new revision.
         waits_from: service.meta().updated_at(),
-        ..Change::none(now)
+        ..AwaitedChange::none(now)
     };
     let problem = match super::of(state, service, &progress, change, now) {
         Verdict::Pending { .. } if progress.converged => {

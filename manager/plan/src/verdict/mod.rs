@@ -16,8 +16,8 @@
 //! | has tasks without a node | `Incomplete`; `Failed` if none runs |
 //! | has only healthy tasks | `Succeeded` |
 //!
-//! The limit without progress is six hours for a job that runs, and two minutes for a service that a deployment does not
-//! change. The delays and periods of the specification are added. The user's timeout replaces these limits.
+//! The limit without progress is six hours for a job that runs, and two minutes for a service that a deployment does
+//! not change. The delays and periods of the specification are added. The user's timeout replaces these limits.
 
 pub mod client;
 pub mod slots;
@@ -42,7 +42,7 @@ const UNCHANGED_STALL_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The change that someone waits for.
 #[derive(Debug, Clone, Copy)]
-pub struct Change {
+pub struct AwaitedChange {
     /// When it was made. Earlier failures do not count.
     pub made_at: UnixTime,
     /// The revision of the service after it. `None`: the caller also waits for a rollback that follows.
@@ -57,7 +57,7 @@ pub struct Change {
     pub reported_until: UnixTime,
 }
 
-impl Change {
+impl AwaitedChange {
     /// For a verdict about a service as it is.
     pub fn none(now: UnixTime) -> Self {
         Self {
@@ -150,7 +150,7 @@ pub fn of<'a>(
     state: &'a State,
     service: &'a Service,
     progress: &ServiceProgress,
-    change: Change,
+    change: AwaitedChange,
     now: UnixTime,
 ) -> Verdict<Problem<'a>> {
     if change.revision.is_some_and(|own| service.failed_revision != 0 && service.failed_revision >= own) {
@@ -178,7 +178,7 @@ pub fn live_tasks<'a>(state: &'a State, service: &'a Service) -> impl Iterator<I
 struct ChangedService<'a> {
     state: &'a State,
     service: &'a Service,
-    change: Change,
+    change: AwaitedChange,
     now: UnixTime,
 }
 
@@ -255,7 +255,8 @@ impl<'a> ChangedService<'a> {
         }
     }
 
-    /// Tasks that a change keeps are verified already. So their nodes get some time to apply it, and to probe new ports.
+    /// Tasks that a change keeps are verified already. So their nodes get some time to apply it, and to probe new
+    /// ports.
     fn is_being_applied(self) -> bool {
         let confirmed_until = if self.has_other_ports() { self.change.reported_until } else { self.now };
         // A change in the future was made by a manager whose clock is ahead.

@@ -10,7 +10,7 @@ use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Service, Shortfall, Task};
 use skep_state::State;
 
-use super::{Change, ChangedService};
+use super::{AwaitedChange, ChangedService};
 use crate::orchestrate::restart::is_final;
 use crate::{progress, schedule};
 
@@ -40,7 +40,7 @@ pub(crate) fn shortfall(
 
     let unserved: Vec<&Task> = tasks.into_iter().filter(|task| !served.contains(&task.slot)).collect();
     let awaited: Vec<&Task> = newest.into_values().filter(|task| !served.contains(&task.slot)).collect();
-    let change = Change { affects_service: true, waits_from: since, ..Change::none(now) };
+    let change = AwaitedChange { affects_service: true, waits_from: since, ..AwaitedChange::none(now) };
     let changed = ChangedService { state, service, change, now };
     let has_stalled = changed.stall_deadline(unserved.iter().copied()) <= now;
     Some(Shortfall {

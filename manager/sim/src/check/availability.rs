@@ -8,9 +8,9 @@ use skep_domain::rollout::Rollout;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskState, UpdateOrder};
 
-use super::history::{History, REACTION_TIME, machine_fault};
+use super::history::{Disturbances, REACTION_TIME, machine_fault};
 use super::view::{has_host_port, has_limits, is_withdrawn, parallelism, tolerates_failures, update_config};
-use super::{ClusterView, Exemption, Findings, Mark, Violation, removals};
+use super::{CheckResults, ClusterView, Exemption, Mark, Violation, removals};
 use crate::managers::Commit;
 use crate::script::{Behaviour, ScriptStep};
 use crate::world::{End, SlotId, TaskProcess, reserved_memory};
@@ -66,9 +66,9 @@ impl Availability {
     pub(super) fn check_stops(
         &mut self,
         commit: &Commit,
-        history: &History,
+        history: &Disturbances,
         view: ClusterView<'_>,
-        findings: &mut Findings,
+        findings: &mut CheckResults,
     ) {
         for (pid, process) in view.world.processes.iter().enumerate().filter(|(_, process)| process.runs()) {
             if view.state.task(process.task().id()).is_some_and(|task| is_withdrawn(&task))
@@ -91,7 +91,7 @@ impl Availability {
         }
     }
 
-    pub(super) fn check_gaps(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check_gaps(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
         self.gaps.retain_mut(|gap| gap.check_successor(history, view, findings));
         for at in 0..self.gaps.len() {
             let process = &view.world.processes[self.gaps[at].pid];
@@ -102,7 +102,7 @@ impl Availability {
         }
     }
 
-    fn check_budget(&self, process: &TaskProcess, view: ClusterView<'_>, findings: &mut Findings) {
+    fn check_budget(&self, process: &TaskProcess, view: ClusterView<'_>, findings: &mut CheckResults) {
         let Some(service) = view.service_of(process) else { return };
         let counted = self.gaps.iter().filter(|gap| gap.charge == Charge::Counted);
         let slots = counted
@@ -120,9 +120,9 @@ impl Availability {
         &mut self,
         new: &TaskProcess,
         earlier: &[TaskProcess],
-        history: &History,
+        history: &Disturbances,
         view: ClusterView<'_>,
-        findings: &mut Findings,
+        findings: &mut CheckResults,
     ) {
         let Some(service) = view.service_of(new).filter(|service| new.workload.is_broken() && !service.is_job()) else {
             return;
@@ -165,7 +165,7 @@ struct Stop<'a> {
 
 impl Stop<'_> {
     /// Returns the gap that has to be followed.
-    fn check(&self, history: &History, view: ClusterView<'_>, findings: &mut Findings) -> Option<Gap> {
+    fn check(&self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) -> Option<Gap> {
         let Self { pid, process, service, exemption } = *self;
         let is_evicted = self.is_eviction(history, view);
         let is_moved = process.workload.volume.is_some() && history.volume_move(service, view.now, view).is_some();
@@ -194,7 +194,7 @@ impl Stop<'_> {
     }
 
     /// Whether a change of its node, and not of its service, makes the process leave.
-    fn is_eviction(&self, history: &History, view: ClusterView<'_>) -> bool {
+    fn is_eviction(&self, history: &Disturbances, view: ClusterView<'_>) -> bool {
         let Self { process, service, .. } = *self;
         let follows_node = service.is_global() || history.was_node_updated(process.node(), process.started);
         !view.allows(&process.workload.spec, process.node())
@@ -204,7 +204,7 @@ impl Stop<'_> {
 
 impl Gap {
     /// Returns whether the gap is still open.
-    fn check_successor(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) -> bool {
+    fn check_successor(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) -> bool {
         let stopped = &view.world.processes[self.pid];
         let end = self.end(history, view);
         let is_overdue = view.now.since(self.since) > MAX_GAP + view.world.routers.drain_time() + history.slack();
@@ -220,7 +220,7 @@ impl Gap {
         end.is_none()
     }
 
-    fn end(&self, history: &History, view: ClusterView<'_>) -> Option<GapEnd> {
+    fn end(&self, history: &Disturbances, view: ClusterView<'_>) -> Option<GapEnd> {
         let stopped = &view.world.processes[self.pid];
         let Some(service) = view.service_of(stopped).filter(|service| service.yields_to.is_empty()) else {
             return Some(GapEnd::Closed);
@@ -252,7 +252,7 @@ impl Gap {
 }
 
 /// A replica that can run anywhere does not wait for a machine that is gone.
-pub(super) fn check_failover(history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+pub(super) fn check_failover(history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
     let since = view.now - MAX_GAP;
     let is_movable =
         |task: &Task| task.slot != 0 && view.state.spec_of(task).is_some_and(|spec| spec.container().mounts.is_empty());
@@ -267,7 +267,7 @@ pub(super) fn check_failover(history: &History, view: ClusterView<'_>, findings:
 }
 
 /// Whether the managers knew that the process worked, and its service still wants processes.
-fn is_voluntary(process: &TaskProcess, service: &Service, history: &History, now: UnixTime) -> bool {
+fn is_voluntary(process: &TaskProcess, service: &Service, history: &Disturbances, now: UnixTime) -> bool {
     process.serves(now - process.probe_time() - history.slack())
         && process.workload.program.is_healthy()
         && !service.is_job()

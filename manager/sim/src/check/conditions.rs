@@ -8,15 +8,15 @@ use itertools::Itertools as _;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Condition, ConditionKind as Kind, RestartCondition, Service};
 
-use super::history::{History, is_fault_free, machine_fault};
-use super::{ClusterView, Exemption, Findings, Violation};
+use super::history::{Disturbances, is_fault_free, machine_fault};
+use super::{CheckResults, ClusterView, Exemption, Violation};
 use crate::managers;
 use crate::world::{End, NodeMachine, TaskProcess};
 
 /// What has not changed for this time is lasting.
 const LASTING: Duration = Duration::from_secs(15);
 
-pub(super) fn check(history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+pub(super) fn check(history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
     let since = view.now - LASTING;
     let conditions = LazyCell::new(|| managers::status(view.state, view.now));
     let kinds_of = |name: &str| -> Vec<Kind> {
@@ -43,7 +43,7 @@ pub(super) fn check(history: &History, view: ClusterView<'_>, findings: &mut Fin
 /// Compares the faults of one subject with its conditions.
 struct Comparison<'a> {
     exemption: Option<Exemption>,
-    findings: &'a mut Findings,
+    findings: &'a mut CheckResults,
 }
 
 impl Comparison<'_> {
@@ -91,7 +91,7 @@ fn check_machine(machine: &NodeMachine, kinds: &[Kind], mut comparison: Comparis
 fn check_service(
     service: &Service,
     kinds: &[Kind],
-    history: &History,
+    history: &Disturbances,
     view: ClusterView<'_>,
     mut comparison: Comparison<'_>,
 ) {

@@ -8,9 +8,9 @@ use skep_proto::id::NetworkId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateOrder, UpdateState};
 
-use super::history::{History, REACTION_TIME, is_fault_free};
+use super::history::{Disturbances, REACTION_TIME, is_fault_free};
 use super::view::{has_healthy_program, has_host_port, is_scheduled, needs_room, update_config, volume_of};
-use super::{ClusterView, Exemption, Findings, Violation};
+use super::{CheckResults, ClusterView, Exemption, Violation};
 use crate::managers::{Commit, Proposer};
 use crate::script::{MEMORY_BYTES, NETWORK};
 use crate::world::{End, NodeMachine, TaskProcess, reserved_memory};
@@ -32,7 +32,12 @@ pub(super) struct Convergence {
 
 impl Convergence {
     /// Checks the deployments that have just ended.
-    pub(super) fn check_failures(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check_failures(
+        &mut self,
+        history: &Disturbances,
+        view: ClusterView<'_>,
+        findings: &mut CheckResults,
+    ) {
         for deployment in view.state.stacks().flat_map(|stack| &stack.deployments) {
             if deployment.result() == DeploymentResult::Failed
                 && self.ended_deployments.insert(deployment.started_ns)
@@ -60,7 +65,7 @@ impl Convergence {
 }
 
 /// Checks a cluster whose faults have ended long ago.
-pub(super) fn check(history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+pub(super) fn check(history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
     for volume in view.state.volumes() {
         findings
             .check(Violation::Endless)
@@ -97,7 +102,7 @@ pub(super) fn check(history: &History, view: ClusterView<'_>, findings: &mut Fin
     }
 }
 
-pub(super) fn check_plan(commit: &Commit, findings: &mut Findings) {
+pub(super) fn check_plan(commit: &Commit, findings: &mut CheckResults) {
     if commit.was_current && !matches!(commit.proposer, Proposer::Node(_)) {
         let refusal = commit.reply.refusal.iter().chain(&commit.reply.left_out).next();
         let message = refusal.map_or("", |refusal| &refusal.message);
@@ -112,7 +117,7 @@ fn should_work(service: &Service) -> bool {
 }
 
 /// What may prevent another task of the service now.
-fn obstacle(service: &Service, history: &History, view: ClusterView<'_>) -> Option<Exemption> {
+fn obstacle(service: &Service, history: &Disturbances, view: ClusterView<'_>) -> Option<Exemption> {
     let task = service.spec().task();
     let suits = |node: &str| view.allows(task, node) && has_room(service, node, view);
     let mut nodes = view.world.machines.keys();
@@ -140,7 +145,12 @@ fn nodes_for_volume<'a>(service: &'a Service, view: ClusterView<'a>) -> impl Ite
 }
 
 /// What can have made a task with a healthy program fail.
-fn cause_of_failure(service: &Service, since: UnixTime, history: &History, view: ClusterView<'_>) -> Option<Exemption> {
+fn cause_of_failure(
+    service: &Service,
+    since: UnixTime,
+    history: &Disturbances,
+    view: ClusterView<'_>,
+) -> Option<Exemption> {
     let was_killed = |process: &TaskProcess| process.has_ended_as(End::Killed) && process.has_ended_after(since);
     view.current_processes(service)
         .any(was_killed)
@@ -150,7 +160,7 @@ fn cause_of_failure(service: &Service, since: UnixTime, history: &History, view:
 }
 
 /// Whether the room that a service has now may have become free while the managers decided.
-fn may_have_lacked_room(service: &Service, since: UnixTime, history: &History, view: ClusterView<'_>) -> bool {
+fn may_have_lacked_room(service: &Service, since: UnixTime, history: &Disturbances, view: ClusterView<'_>) -> bool {
     let task = service.spec().task();
     let has_just_ended = |process: &TaskProcess| process.has_ended_after(view.now - history.slack());
     let is_unusable = |machine: &NodeMachine| {
@@ -170,7 +180,7 @@ fn may_exceed_timeout(service: &Service, view: ClusterView<'_>) -> bool {
     2 * config.monitor() + config.delay() * view.wanted(service) as u32 >= DEPLOYMENT_TIMEOUT / 2
 }
 
-fn check_service(service: &Service, exemption: Option<Exemption>, view: ClusterView<'_>, findings: &mut Findings) {
+fn check_service(service: &Service, exemption: Option<Exemption>, view: ClusterView<'_>, findings: &mut CheckResults) {
     let (name, wanted) = (service.name(), view.wanted(service));
     let counts = |process: &&TaskProcess| {
         if service.is_job() { process.has_ended_as(End::Succeeded) } else { process.serves(view.now) }
@@ -190,7 +200,7 @@ fn check_service(service: &Service, exemption: Option<Exemption>, view: ClusterV
 }
 
 /// A rollout ends whatever its version does, and a service yields only to one that has its volume.
-fn check_changes(service: &Service, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+fn check_changes(service: &Service, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
     let name = service.name();
     let is_updating = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted);
     if service.yields_to.is_empty() {

@@ -6,9 +6,9 @@ use std::time::Duration;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Volume};
 
-use super::history::{History, REACTION_TIME, is_fault_free};
+use super::history::{Disturbances, REACTION_TIME, is_fault_free};
 use super::view::{needs_room, volume_of};
-use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::script::STANDBY_LABEL;
 use crate::world::NodeMachine;
 
@@ -43,7 +43,7 @@ pub(super) enum Wish {
 }
 
 impl Failovers {
-    pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
         for volume in view.state.volumes_with_standby() {
             let failover = volume.moving.as_ref().filter(|record| record.is_failover);
             if failover.is_some_and(|record| self.started.insert(record.id.clone())) {
@@ -64,7 +64,7 @@ impl Failovers {
         }
     }
 
-    fn check_start(&self, volume: &Volume, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    fn check_start(&self, volume: &Volume, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
         findings
             .check(Violation::ManualFailover)
             .exempt_if(has_changed(volume, view.now - history.slack(), view), Exemption::Request)
@@ -95,7 +95,13 @@ impl FencedPair {
     }
 
     /// Checks a volume that has failed over, or should have by now.
-    fn check_result(&self, volume: &Volume, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    fn check_result(
+        &self,
+        volume: &Volume,
+        history: &Disturbances,
+        view: ClusterView<'_>,
+        findings: &mut CheckResults,
+    ) {
         let (standby, since) = (&view.world.machines[&self.standby], self.at - REACTION_TIME);
         let is_ready = self.was_in_sync && view.is_usable(&self.standby, since) && standby.reaches_peers();
         let has_room = suits(standby, volume, view) && !users(volume, view).any(needs_room);

@@ -17,7 +17,7 @@ use super::{Coverage, Exemption, Mark, Violation};
 
 /// What the checkers have found in one run.
 #[derive(Default)]
-pub(crate) struct Findings {
+pub(crate) struct CheckResults {
     pub(crate) violations: BTreeSet<Violation>,
     /// The descriptions that are not printed yet. Only the first violation of each kind has one.
     pub(crate) messages: Vec<String>,
@@ -27,12 +27,12 @@ pub(crate) struct Findings {
 /// One evaluation of a check.
 #[must_use = "only `require` and `skip` record the result"]
 pub(crate) struct Evaluation<'a> {
-    findings: &'a mut Findings,
+    findings: &'a mut CheckResults,
     check: Violation,
     exemption: Option<Exemption>,
 }
 
-impl Findings {
+impl CheckResults {
     /// Begins an evaluation of the check that finds this violation.
     pub(crate) fn check(&mut self, check: Violation) -> Evaluation<'_> {
         Evaluation { findings: self, check, exemption: None }

@@ -6,7 +6,7 @@ use skep_domain::routing::floating;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::FloatingIp;
 
-use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::script::{ScriptStep, UserRequest};
 use crate::world::NodeMachine;
 
@@ -36,7 +36,7 @@ impl FloatingCheck {
         }
     }
 
-    pub(super) fn check(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check(&mut self, view: ClusterView<'_>, findings: &mut CheckResults) {
         if !self.is_used {
             return;
         }
@@ -64,7 +64,7 @@ impl FloatingCheck {
         restored >= since || !view.world.machines.values().all(is_informed)
     }
 
-    fn check_holder(&mut self, list: &FloatingIp, view: ClusterView<'_>, findings: &mut Findings) {
+    fn check_holder(&mut self, list: &FloatingIp, view: ClusterView<'_>, findings: &mut CheckResults) {
         let (machines, since) = (&view.world.machines, view.now - TAKEOVER_TIME);
         let voters = list.voters.iter().map(|voter| &machines[&voter.node_id]);
         let has_majority = |steady_since: UnixTime| {

@@ -24,7 +24,7 @@ const STEPS_PER_REPLACEMENT: u32 = 15;
 const FOREVER: UnixTime = UnixTime::from_ns(i64::MAX);
 
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct Disturbances {
     /// The availability of each node, and the number of its labels.
     node_specs: BTreeMap<String, (Availability, usize)>,
     /// By node: its availability or its labels changed.
@@ -53,7 +53,7 @@ pub(super) struct History {
 #[derive(Default)]
 struct LastTimes(BTreeMap<String, UnixTime>);
 
-impl History {
+impl Disturbances {
     /// Notes a step before it is taken.
     pub(super) fn note_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
         let now = view.now;

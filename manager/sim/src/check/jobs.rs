@@ -8,9 +8,9 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Service, TaskState};
 
-use super::history::{History, REACTION_TIME, machine_fault};
+use super::history::{Disturbances, REACTION_TIME, machine_fault};
 use super::view::{is_scheduled, is_withdrawn, overlap_of};
-use super::{ClusterView, Exemption, Findings, Violation};
+use super::{CheckResults, ClusterView, Exemption, Violation};
 use crate::script::{Overlap, ScriptStep, UserRequest};
 use crate::world::{End, TaskProcess};
 
@@ -45,9 +45,9 @@ impl Jobs {
         &self,
         new: &TaskProcess,
         earlier: &[TaskProcess],
-        history: &History,
+        history: &Disturbances,
         view: ClusterView<'_>,
-        findings: &mut Findings,
+        findings: &mut CheckResults,
     ) {
         if new.workload.spec.one_off.is_some() {
             // Its command may have had an effect, whatever its end was.
@@ -72,7 +72,12 @@ impl Jobs {
 }
 
 /// Tasks of an earlier run count, too: two versions of a migration must not work at the same time.
-pub(super) fn check_concurrency(new: &TaskProcess, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+pub(super) fn check_concurrency(
+    new: &TaskProcess,
+    history: &Disturbances,
+    view: ClusterView<'_>,
+    findings: &mut CheckResults,
+) {
     let may_overlap = |service: &&Service| overlap_of(service) == Some(Overlap::Allow);
     let Some(service) = view.service_of(new).filter(|service| !may_overlap(service)) else { return };
     let Some(Mode::ReplicatedJob(job)) = service.spec().mode else { return };

@@ -1,9 +1,9 @@
 //! Marks: the rare situations that the seeds have to reach. They are read from the state and the world, so the product
-//! has no hooks for them. A checker that sees such a situation anyway sets its mark with [`Findings::mark`].
+//! has no hooks for them. A checker that sees such a situation anyway sets its mark with [`CheckResults::mark`].
 
 use skep_proto::v1::{DeploymentResult, MovePhase, ReplacementCause, ReplacementOrder, UpdateState, VolumeMove};
 
-use super::{ClusterView, Findings};
+use super::{CheckResults, ClusterView};
 use crate::world::TaskProcess;
 
 /// A situation that some seed has to reach.
@@ -87,7 +87,7 @@ impl Mark {
 }
 
 /// Sets the marks that the state shows.
-pub(super) fn observe(view: ClusterView<'_>, findings: &mut Findings) {
+pub(super) fn observe(view: ClusterView<'_>, findings: &mut CheckResults) {
     for service in view.services() {
         match service.update_status().state() {
             UpdateState::Completed => findings.mark(Mark::UpdateCompleted),
@@ -110,7 +110,7 @@ pub(super) fn observe(view: ClusterView<'_>, findings: &mut Findings) {
 }
 
 /// Sets the marks of a task whose process has just started.
-pub(super) fn observe_start(process: &TaskProcess, view: ClusterView<'_>, findings: &mut Findings) {
+pub(super) fn observe_start(process: &TaskProcess, view: ClusterView<'_>, findings: &mut CheckResults) {
     let Some(task) = view.state.task(process.task().id()) else { return };
     findings.mark_if(task.replaces().order() == ReplacementOrder::Either, Mark::OrderEither);
     findings.mark_if(task.replaces().cause() == ReplacementCause::Eviction, Mark::Eviction);

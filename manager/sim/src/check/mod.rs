@@ -30,8 +30,8 @@ mod view;
 
 pub use coverage::Coverage;
 use coverage::Exemption;
-use findings::Findings;
-use history::History;
+use findings::CheckResults;
+use history::Disturbances;
 use marks::Mark;
 pub(crate) use view::ClusterView;
 
@@ -258,8 +258,8 @@ pub enum Violation {
 
 #[derive(Default)]
 pub(crate) struct Checkers {
-    pub(crate) findings: Findings,
-    history: History,
+    pub(crate) findings: CheckResults,
+    history: Disturbances,
     safety: safety::Safety,
     availability: availability::Availability,
     rollouts: rollouts::Rollouts,
@@ -363,14 +363,14 @@ impl Checkers {
     }
 
     pub(crate) fn has_converged(&self, view: ClusterView<'_>) -> bool {
-        let mut findings = Findings::default();
+        let mut findings = CheckResults::default();
         check_settled(&self.history, view, &mut findings);
         findings.violations.is_empty()
     }
 }
 
 /// The promises about a cluster whose faults have ended long ago.
-fn check_settled(history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+fn check_settled(history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
     convergence::check(history, view, findings);
     protection::check_settled(history, view, findings);
     success::check_results(history, view, findings);

@@ -1,5 +1,5 @@
-//! Two nodes of an encrypted swarm exchange packets if their direct path or a relay works. Both use the same relay, keep
-//! it while their path is unreliable, and give it up after the repair.
+//! Two nodes of an encrypted swarm exchange packets if their direct path or a relay works. Both use the same relay,
+//! keep it while their path is unreliable, and give it up after the repair.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use itertools::Itertools as _;
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 
-use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::managers::{Commit, Proposer};
 use crate::script::{ScriptStep, UserRequest};
 use crate::world::{NodeMachine, carrier};
@@ -48,7 +48,7 @@ impl PathCheck {
     }
 
     /// Checks the relays that the managers have chosen.
-    pub(super) fn check_choices(&mut self, commit: &Commit, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check_choices(&mut self, commit: &Commit, view: ClusterView<'_>, findings: &mut CheckResults) {
         if !is_encrypted(view) {
             return;
         }
@@ -80,7 +80,7 @@ impl PathCheck {
     }
 
     /// Checks the ways that packets take, if nothing has changed for some time.
-    pub(super) fn check_packets(&self, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check_packets(&self, view: ClusterView<'_>, findings: &mut CheckResults) {
         if !is_encrypted(view) || view.now.since(self.last_change) < SWITCH_TIME {
             return;
         }

@@ -2,11 +2,16 @@
 
 use itertools::Itertools as _;
 
-use super::history::{History, REACTION_TIME, is_under_control};
-use super::{ClusterView, Exemption, Findings, Violation};
+use super::history::{Disturbances, REACTION_TIME, is_under_control};
+use super::{CheckResults, ClusterView, Exemption, Violation};
 use crate::world::TaskProcess;
 
-pub(super) fn check_start(new: &TaskProcess, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+pub(super) fn check_start(
+    new: &TaskProcess,
+    history: &Disturbances,
+    view: ClusterView<'_>,
+    findings: &mut CheckResults,
+) {
     let (spec, node) = (&new.workload.spec, new.node());
     // The managers give a one-off task constraints of their own.
     if spec.one_off.is_some() {

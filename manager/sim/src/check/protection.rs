@@ -7,9 +7,9 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, MovePhase, Service, Standby, Volume};
 
 use super::failover::{MAX_ABSENCE, Wish, are_in_sync, has_changed, suits, users, wish};
-use super::history::{History, REACTION_TIME, is_fault_free};
+use super::history::{Disturbances, REACTION_TIME, is_fault_free};
 use super::view::{has_healthy_program, needs_room};
-use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::managers;
 use crate::world::{NodeMachine, TaskProcess};
 
@@ -28,7 +28,12 @@ struct SyncedPair {
 
 impl Protection {
     /// Checks that a standby is replaced after a long absence, and not after a short one.
-    pub(super) fn check_standbys(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check_standbys(
+        &mut self,
+        history: &Disturbances,
+        view: ClusterView<'_>,
+        findings: &mut CheckResults,
+    ) {
         for volume in view.state.volumes_with_standby() {
             let Some(standby) = volume.standby.as_ref().filter(|standby| !standby.id.is_empty()) else { continue };
             if volume.moving.is_none()
@@ -54,9 +59,9 @@ impl SyncedPair {
         &self,
         volume: &Volume,
         current: &Standby,
-        history: &History,
+        history: &Disturbances,
         view: ClusterView<'_>,
-        findings: &mut Findings,
+        findings: &mut CheckResults,
     ) -> bool {
         let (primary, former) = (&view.world.machines[&self.primary], &view.world.machines[&self.standby.node_id]);
         let (is_replaced, since) = (current.id != self.standby.id, self.at - REACTION_TIME);
@@ -95,7 +100,7 @@ impl SyncedPair {
 
 /// Checks a cluster whose faults have ended long ago: each volume has the protection that its services ask for, or a
 /// condition says that it has not.
-pub(super) fn check_settled(history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+pub(super) fn check_settled(history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
     for volume in view.state.volumes().filter(|volume| is_in_use(volume, view)) {
         let asked = wish(volume, view);
         if asked.is_none() && volume.standby.is_none() {

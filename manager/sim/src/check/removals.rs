@@ -9,9 +9,9 @@ use skep_domain::rollout::Rollout;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{PublishMode, Service, Task, TaskState, UpdateOrder};
 
-use super::history::{History, REACTION_TIME, machine_fault};
+use super::history::{Disturbances, REACTION_TIME, machine_fault};
 use super::view::{has_healthy_program, has_host_port, has_limits, is_withdrawn, update_config, volume_of};
-use super::{ClusterView, Exemption, Findings, Violation};
+use super::{CheckResults, ClusterView, Exemption, Violation};
 use crate::managers::INGRESS;
 use crate::world::{End, TaskProcess};
 
@@ -24,9 +24,9 @@ pub(super) fn check_replacement(
     process: &TaskProcess,
     service: &Service,
     exemption: Option<Exemption>,
-    history: &History,
+    history: &Disturbances,
     view: ClusterView<'_>,
-    findings: &mut Findings,
+    findings: &mut CheckResults,
 ) {
     let created = process.task().meta().created_at();
     // Its successor may have started before the node was activated again.
@@ -50,7 +50,7 @@ pub(super) fn check_scale_down(
     service: &Service,
     exemption: Option<Exemption>,
     view: ClusterView<'_>,
-    findings: &mut Findings,
+    findings: &mut CheckResults,
 ) {
     let is_live = |task: &&Task| !is_withdrawn(task) && !task.observed().is_terminal();
     let kept = view.state.tasks_of_service(service.id()).map(AsRef::as_ref).filter(is_live).collect_vec();
@@ -87,7 +87,7 @@ pub(super) struct Drains(BTreeSet<(String, UnixTime, String)>);
 
 impl Drains {
     /// Checks that drained nodes have lost the processes of services that nothing holds up.
-    pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
         let is_healthy = |service: &&Service| has_healthy_program(service) && !service.is_job();
         for node in view.world.machines.keys().filter(|node| view.is_drained(node)) {
             let since = history.last_update_of(node);
@@ -110,7 +110,7 @@ impl Drains {
     }
 }
 
-fn replacement_time(process: &TaskProcess, history: &History, view: ClusterView<'_>) -> Duration {
+fn replacement_time(process: &TaskProcess, history: &Disturbances, view: ClusterView<'_>) -> Duration {
     let start_time = process.workload.program.download_time() + process.probe_time();
     REPLACEMENT_TIME + start_time + view.world.routers.drain_time() + history.slack()
 }
@@ -118,7 +118,7 @@ fn replacement_time(process: &TaskProcess, history: &History, view: ClusterView<
 fn obstacle_of_drain(
     service: &Service,
     since: UnixTime,
-    history: &History,
+    history: &Disturbances,
     view: ClusterView<'_>,
 ) -> Option<Exemption> {
     // The slot of a failed task holds up the others for as long as its restart takes.

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use skep_proto::v1::{Service, TrafficState};
 
-use super::history::{History, machine_fault};
+use super::history::{Disturbances, machine_fault};
 use super::view::tolerates_failures;
-use super::{ClusterView, Exemption, Findings, Violation};
+use super::{CheckResults, ClusterView, Exemption, Violation};
 use crate::script::Behaviour;
 use crate::world::TaskProcess;
 
@@ -21,7 +21,7 @@ pub(super) struct RequestCheck {
 }
 
 impl RequestCheck {
-    pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
         let routers = &view.world.routers;
         for (pid, _) in routers.targets.iter().filter(|(_, traffic_state)| *traffic_state == TrafficState::Regular) {
             let process = &view.world.processes[*pid];
@@ -33,7 +33,7 @@ impl RequestCheck {
     }
 }
 
-fn check_admission(new: &TaskProcess, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+fn check_admission(new: &TaskProcess, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
     let Some(service) = view.service_of(new).filter(|service| could_be_compared(new, service, view)) else { return };
     let is_seen = new.workload.program == Behaviour::BrokenPage && view.world.routers.entry.is_none();
     let is_bad = is_seen || new.workload.is_broken() || new.workload.program == Behaviour::Leaks;

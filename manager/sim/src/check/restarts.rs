@@ -5,9 +5,9 @@ use std::time::Duration;
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{RestartCondition, RestartPolicy, Service};
 
-use super::history::{History, REACTION_TIME};
+use super::history::{Disturbances, REACTION_TIME};
 use super::view::{is_scheduled, is_withdrawn};
-use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::world::{End, TaskProcess};
 
 const DEFAULT_DELAY: Duration = Duration::from_secs(5);
@@ -22,16 +22,16 @@ pub(super) struct Restarts {
     running: Vec<usize>,
     /// The number of processes at the last event.
     seen: usize,
-    ended: Vec<Ended>,
+    ended: Vec<EndedProcess>,
 }
 
 /// A process that has ended by itself, and has no successor yet.
-struct Ended {
+struct EndedProcess {
     pid: usize,
     at: UnixTime,
     /// When the first task in this series of restarts was created.
     series_start: UnixTime,
-    expected: Expected,
+    expected: Expectation,
     /// Whether a task of its slot has had no node or no address since then.
     has_lacked_room: bool,
     /// Whether a task of the series has ended beside the old task of its slot. It then does not count as a restart.
@@ -39,7 +39,7 @@ struct Ended {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Expected {
+enum Expectation {
     /// A restart after a pause within these limits: the delay of the policy, or the back-off.
     Restart { shortest: Duration, longest: Duration },
     /// No restart. One would be this violation.
@@ -49,19 +49,19 @@ enum Expected {
 }
 
 impl Restarts {
-    pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
         let processes = &view.world.processes;
         self.running.extend(std::mem::replace(&mut self.seen, processes.len())..processes.len());
         for pid in self.running.extract_if(.., |pid| !processes[*pid].runs()) {
-            self.ended.extend(Ended::of(pid, history, view, findings));
+            self.ended.extend(EndedProcess::of(pid, history, view, findings));
         }
         self.ended.retain_mut(|ended| ended.check(history, view, findings));
     }
 }
 
-impl Ended {
+impl EndedProcess {
     /// `None`: the restart policy does not decide what follows this process.
-    fn of(pid: usize, history: &History, view: ClusterView<'_>, findings: &mut Findings) -> Option<Self> {
+    fn of(pid: usize, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) -> Option<Self> {
         let process = &view.world.processes[pid];
         let service = view.service_of(process).filter(|service| process.task().spec_version == service.spec_version)?;
         let is_in_service = view.state.task(process.task().id()).is_some_and(|task| !is_withdrawn(&task));
@@ -84,7 +84,7 @@ impl Ended {
     }
 
     /// Returns whether the result is still open.
-    fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) -> bool {
+    fn check(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) -> bool {
         let old = &view.world.processes[self.pid];
         let Some(service) = view.service_of(old).filter(|service| service.yields_to.is_empty()) else { return false };
         self.has_lacked_room |= view.state.tasks_of_slot(service.id(), old.task().slot).any(|task| task.is_blocked());
@@ -96,11 +96,11 @@ impl Ended {
         let exemption = self.exemption(service, history, view);
         let waited = next.map(|new| new.started.since(self.at));
         match self.expected {
-            Expected::Nothing(check) => {
+            Expectation::Nothing(check) => {
                 findings.check(check).exempt_for(exemption).require(next.is_none(), format_args!("{old} is restarted"));
             }
-            Expected::Either => findings.check(Violation::RestartAttempts).skip(Exemption::Borderline),
-            Expected::Restart { shortest, longest } => {
+            Expectation::Either => findings.check(Violation::RestartAttempts).skip(Exemption::Borderline),
+            Expectation::Restart { shortest, longest } => {
                 // A rollout may make no further attempt, or one at once.
                 let exemption = exemption.or(ran_beside_old_task(old, old.started, view).then_some(Exemption::Rollout));
                 findings.check(Violation::RestartDelay).exempt_for(exemption).require(
@@ -121,12 +121,12 @@ impl Ended {
     /// How long it takes until a restart is due, or would be.
     fn pause(&self, service: &Service) -> Duration {
         match self.expected {
-            Expected::Restart { longest, .. } => longest,
-            Expected::Nothing(_) | Expected::Either => delay_of(service.spec().task().restart()),
+            Expectation::Restart { longest, .. } => longest,
+            Expectation::Nothing(_) | Expectation::Either => delay_of(service.spec().task().restart()),
         }
     }
 
-    fn exemption(&self, service: &Service, history: &History, view: ClusterView<'_>) -> Option<Exemption> {
+    fn exemption(&self, service: &Service, history: &Disturbances, view: ClusterView<'_>) -> Option<Exemption> {
         let old = &view.world.processes[self.pid];
         let since = self.series_start - REACTION_TIME;
         let has_to_leave = !view.allows(service.spec().task(), old.node());
@@ -147,7 +147,12 @@ fn series_until(pid: usize, view: ClusterView<'_>) -> Vec<&TaskProcess> {
         .collect()
 }
 
-fn expectation(policy: &RestartPolicy, series: &[&TaskProcess], slack: Duration, findings: &mut Findings) -> Expected {
+fn expectation(
+    policy: &RestartPolicy,
+    series: &[&TaskProcess],
+    slack: Duration,
+    findings: &mut CheckResults,
+) -> Expectation {
     let is_wanted = match policy.condition() {
         RestartCondition::Any => true,
         RestartCondition::OnFailure => !series[0].has_ended_as(End::Succeeded),
@@ -155,22 +160,22 @@ fn expectation(policy: &RestartPolicy, series: &[&TaskProcess], slack: Duration,
     };
     if !is_wanted {
         findings.mark_if(policy.condition() == RestartCondition::OnFailure, Mark::SuccessNotRestarted);
-        return Expected::Nothing(Violation::RestartCondition);
+        return Expectation::Nothing(Violation::RestartCondition);
     }
     let limit = if policy.max_attempts == 0 { usize::MAX } else { policy.max_attempts as usize };
     let (fewest, most) = attempts(policy, series, slack);
     if fewest >= limit {
         findings.mark(Mark::AttemptsUsedUp);
-        return Expected::Nothing(Violation::RestartAttempts);
+        return Expectation::Nothing(Violation::RestartAttempts);
     }
     if most >= limit {
-        return Expected::Either;
+        return Expectation::Either;
     }
     findings.mark_if(series.len() > limit, Mark::AttemptLeftWindow);
     let shortest = back_off(series, task_time(series[0]) + slack);
     let longest = back_off(series, run_time(series[0]));
     findings.mark_if(shortest > delay_of(policy), Mark::BackOff);
-    Expected::Restart { shortest: shortest.max(delay_of(policy)), longest: longest.max(delay_of(policy)) }
+    Expectation::Restart { shortest: shortest.max(delay_of(policy)), longest: longest.max(delay_of(policy)) }
 }
 
 fn back_off(series: &[&TaskProcess], last_run: Duration) -> Duration {

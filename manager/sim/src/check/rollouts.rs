@@ -9,7 +9,7 @@
 //! | delay | a turn lasts for this time after its process serves or has failed |
 //! | monitor | no turn of a working process ends before some process has served for this time |
 //! | order | with stop-first, the old process has ended before the turn |
-//! | failure ratio | the failure action is taken exactly if a greater share of the slots fails within the monitor time |
+//! | failure ratio | the failure action is taken exactly if a greater share of slots fails within the monitor time |
 //! | failure action | a pause begins no further turn, and a rollback returns to the former image |
 
 use std::collections::BTreeMap;
@@ -20,9 +20,9 @@ use skep_domain::rollout::Rollout;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Service, UpdateConfig, UpdateOrder};
 
-use super::history::{History, REACTION_TIME, is_under_control, machine_fault};
+use super::history::{Disturbances, REACTION_TIME, is_under_control, machine_fault};
 use super::view::{image_of, is_rolling_back, parallelism, update_config};
-use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::script::Behaviour;
 use crate::world::{DRAIN_TIMEOUT, End, TaskProcess};
 
@@ -62,11 +62,11 @@ struct ImageChange {
     was_blocked: bool,
     /// Whether the status of the service is about this change.
     has_status: bool,
-    stage: Stage,
+    stage: ChangeStage,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum ChangeStage {
     Active,
     Paused(UnixTime),
     Ended,
@@ -74,7 +74,7 @@ enum Stage {
 
 /// What has become of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum ChangeResult {
     Completed,
     Paused,
     RolledBack,
@@ -85,7 +85,7 @@ enum Outcome {
 /// A change with everything that its checks read.
 struct Timeline<'a> {
     change: &'a ImageChange,
-    history: &'a History,
+    history: &'a Disturbances,
     view: ClusterView<'a>,
     /// The processes that the change has started.
     new: Vec<&'a TaskProcess>,
@@ -93,7 +93,7 @@ struct Timeline<'a> {
 
 impl Rollouts {
     /// Follows the services from revision to revision, and their changes to their outcomes.
-    pub(super) fn observe(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn observe(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
         self.revisions.retain(|id, _| view.services().any(|service| service.id == *id));
         for service in view.services().filter(|service| !service.is_job()) {
             let Some(revision) = self.revisions.get_mut(&service.id) else {
@@ -106,27 +106,32 @@ impl Rollouts {
             }
             let Some(change) = &mut revision.change else { continue };
             match change.stage {
-                Stage::Active => change.observe(service, history, view, findings),
+                ChangeStage::Active => change.observe(service, history, view, findings),
                 // The user has resumed it with a request that changes nothing.
-                Stage::Paused(_) if Rollout::of(service) != Rollout::Paused => change.stage = Stage::Ended,
-                Stage::Paused(_) | Stage::Ended => {}
+                ChangeStage::Paused(_) if Rollout::of(service) != Rollout::Paused => change.stage = ChangeStage::Ended,
+                ChangeStage::Paused(_) | ChangeStage::Ended => {}
             }
         }
     }
 
     /// Checks the changes that have not ended when the cluster has had time for everything.
-    pub(super) fn check_unfinished(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check_unfinished(
+        &mut self,
+        history: &Disturbances,
+        view: ClusterView<'_>,
+        findings: &mut CheckResults,
+    ) {
         for change in self.revisions.values_mut().filter_map(|revision| revision.change.as_mut()) {
-            change.conclude(Outcome::Unfinished, history, view, findings);
+            change.conclude(ChangeResult::Unfinished, history, view, findings);
         }
     }
 
     pub(super) fn check_start(
         &self,
         new: &TaskProcess,
-        history: &History,
+        history: &Disturbances,
         view: ClusterView<'_>,
-        findings: &mut Findings,
+        findings: &mut CheckResults,
     ) {
         let Some(change) = self.revisions.get(&new.task().service_id).and_then(|revision| revision.change.as_ref())
         else {
@@ -141,10 +146,16 @@ impl Rollouts {
 }
 
 impl Revision {
-    fn advance(&mut self, service: &Service, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    fn advance(
+        &mut self,
+        service: &Service,
+        history: &Disturbances,
+        view: ClusterView<'_>,
+        findings: &mut CheckResults,
+    ) {
         if let Some(change) = &mut self.change {
             let is_by_policy = service.failed_revision == self.number;
-            let outcome = if is_by_policy { Outcome::RolledBack } else { Outcome::Unfinished };
+            let outcome = if is_by_policy { ChangeResult::RolledBack } else { ChangeResult::Unfinished };
             if is_by_policy && change.was_steady {
                 findings.check(Violation::FailureAction).exempt_for(history.restore(change.since)).require(
                     image_of(service) == change.former_image,
@@ -187,27 +198,39 @@ impl ImageChange {
             has_lacked_room: false,
             was_blocked: false,
             has_status: false,
-            stage: Stage::Active,
+            stage: ChangeStage::Active,
         }
     }
 
-    fn observe(&mut self, service: &Service, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    fn observe(
+        &mut self,
+        service: &Service,
+        history: &Disturbances,
+        view: ClusterView<'_>,
+        findings: &mut CheckResults,
+    ) {
         self.has_lacked_room |= view.state.tasks_of_service(service.id()).any(|task| task.is_blocked());
         let has_status = service.update_status().started_at() >= self.since - history.slack();
         let had_status = std::mem::replace(&mut self.has_status, has_status);
         match (has_status, Rollout::of(service)) {
             // As in Docker, a request without a change removes the status.
-            (false, _) if had_status => self.conclude(Outcome::Unfinished, history, view, findings),
+            (false, _) if had_status => self.conclude(ChangeResult::Unfinished, history, view, findings),
             (false, _) => {}
             (true, Rollout::Running) => findings.mark_if(self.was_blocked, Mark::RolloutResumed),
             (true, Rollout::Blocked) => self.was_blocked = true,
-            (true, Rollout::Paused) => self.conclude(Outcome::Paused, history, view, findings),
-            (true, Rollout::Done) => self.conclude(Outcome::Completed, history, view, findings),
+            (true, Rollout::Paused) => self.conclude(ChangeResult::Paused, history, view, findings),
+            (true, Rollout::Done) => self.conclude(ChangeResult::Completed, history, view, findings),
         }
     }
 
-    fn conclude(&mut self, outcome: Outcome, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
-        if self.stage != Stage::Active {
+    fn conclude(
+        &mut self,
+        outcome: ChangeResult,
+        history: &Disturbances,
+        view: ClusterView<'_>,
+        findings: &mut CheckResults,
+    ) {
+        if self.stage != ChangeStage::Active {
             return;
         }
         let timeline = Timeline::of(self, history, view);
@@ -215,16 +238,16 @@ impl ImageChange {
         timeline.check_detection(outcome, findings);
         timeline.check_pace(format_args!("{} is {outcome:?}", self.service.name()), timeline.turns().count(), findings);
         match outcome {
-            Outcome::Completed => timeline.check_completion(findings),
-            Outcome::Paused | Outcome::RolledBack => timeline.check_action(outcome, findings),
-            Outcome::Unfinished => {}
+            ChangeResult::Completed => timeline.check_completion(findings),
+            ChangeResult::Paused | ChangeResult::RolledBack => timeline.check_action(outcome, findings),
+            ChangeResult::Unfinished => {}
         }
-        self.stage = if outcome == Outcome::Paused { Stage::Paused(view.now) } else { Stage::Ended };
+        self.stage = if outcome == ChangeResult::Paused { ChangeStage::Paused(view.now) } else { ChangeStage::Ended };
     }
 }
 
 impl<'a> Timeline<'a> {
-    fn of(change: &'a ImageChange, history: &'a History, view: ClusterView<'a>) -> Self {
+    fn of(change: &'a ImageChange, history: &'a Disturbances, view: ClusterView<'a>) -> Self {
         let is_new = |process: &&TaskProcess| {
             process.task().meta().created_at() >= change.since && process.workload.image() == image_of(&change.service)
         };
@@ -270,7 +293,7 @@ impl<'a> Timeline<'a> {
         election.or(self.new.iter().any(has_changed).then_some(Exemption::NodeUpdate))
     }
 
-    fn check_turn(&self, new: &TaskProcess, old: &TaskProcess, findings: &mut Findings) {
+    fn check_turn(&self, new: &TaskProcess, old: &TaskProcess, findings: &mut CheckResults) {
         let ImageChange { service, config, stage, since, .. } = self.change;
         if config.order() == UpdateOrder::StopFirst {
             let machine = &self.view.world.machines[old.node()];
@@ -282,22 +305,22 @@ impl<'a> Timeline<'a> {
                 .require(!old.runs(), format_args!("{new} starts beside {old}"));
         }
         match stage {
-            Stage::Paused(at) => findings
+            ChangeStage::Paused(at) => findings
                 .check(Violation::FailureAction)
                 .exempt_for(self.history.restore(*since))
                 .exempt_for(self.history.node_update(service, *since, self.view).filter(|_| service.is_global()))
                 .require(new.task().meta().created_at() <= *at, format_args!("{new} starts during a pause")),
-            Stage::Active if self.is_plain() => {
+            ChangeStage::Active if self.is_plain() => {
                 self.check_parallelism(new, findings);
                 let earlier_turns = self.turns().take_while(|first| !std::ptr::eq(*first, new)).count();
                 self.check_pace(format_args!("{new} starts"), earlier_turns, findings);
             }
-            Stage::Active | Stage::Ended => {}
+            ChangeStage::Active | ChangeStage::Ended => {}
         }
     }
 
     /// Checks that a turn does not begin too early.
-    fn check_parallelism(&self, new: &TaskProcess, findings: &mut Findings) {
+    fn check_parallelism(&self, new: &TaskProcess, findings: &mut CheckResults) {
         let config = &self.change.config;
         let others = self.turns().filter(|first| first.slot() != new.slot() && self.old_process(first).is_some());
         let others = others.collect_vec();
@@ -347,7 +370,7 @@ impl<'a> Timeline<'a> {
     }
 
     /// Checks that the step after so many turns has not taken too long.
-    fn check_pace(&self, step: impl std::fmt::Display, turns: usize, findings: &mut Findings) {
+    fn check_pace(&self, step: impl std::fmt::Display, turns: usize, findings: &mut CheckResults) {
         let ImageChange { service, since, was_steady, has_lacked_room, .. } = self.change;
         let fails_at_most_once = self.is_plain() && self.program() != Behaviour::CrashesLate;
         if !was_steady || !fails_at_most_once || !service.yields_to.is_empty() {
@@ -418,7 +441,7 @@ impl<'a> Timeline<'a> {
     }
 
     /// Checks that the failure action was taken if too many slots failed, and only then.
-    fn check_failures(&self, outcome: Outcome, findings: &mut Findings) {
+    fn check_failures(&self, outcome: ChangeResult, findings: &mut CheckResults) {
         let ImageChange { service, config, was_steady, was_blocked, .. } = self.change;
         if !was_steady || !self.is_plain() {
             return;
@@ -426,7 +449,7 @@ impl<'a> Timeline<'a> {
         let (slack, is_enforced) = (self.history.slack(), config.failure_action() != FailureAction::Continue);
         let exemption = self.disturbance().or(self.late_verification());
         let certain = self.failures(config.monitor());
-        if matches!(outcome, Outcome::Paused | Outcome::RolledBack) {
+        if matches!(outcome, ChangeResult::Paused | ChangeResult::RolledBack) {
             // The verification waits for a heartbeat.
             let possible = self.failures(config.monitor() + self.probe_time() + slack);
             findings.check(Violation::FailureRatio).exempt_for(exemption).require(
@@ -440,14 +463,14 @@ impl<'a> Timeline<'a> {
                 .exempt_for(exemption)
                 .exempt_if(*was_blocked && config.max_failure_ratio > 0.0, Exemption::NoRoom)
                 .require(
-                    outcome != Outcome::Completed && self.view.now <= at + slack,
+                    outcome != ChangeResult::Completed && self.view.now <= at + slack,
                     format_args!(
                         "{} is {outcome:?} {:.1?} after too many failures",
                         service.name(),
                         self.view.now.since(at)
                     ),
                 ),
-            None if outcome == Outcome::Completed && !certain.is_empty() => {
+            None if outcome == ChangeResult::Completed && !certain.is_empty() => {
                 findings.mark(if is_enforced { Mark::FailureWithinRatio } else { Mark::ContinuedAfterFailure });
             }
             None => {}
@@ -455,7 +478,7 @@ impl<'a> Timeline<'a> {
     }
 
     /// Checks that a version which fails without an exit is noticed in time.
-    fn check_detection(&self, outcome: Outcome, findings: &mut Findings) {
+    fn check_detection(&self, outcome: ChangeResult, findings: &mut CheckResults) {
         let ImageChange { service, config, since, was_steady, has_lacked_room, .. } = self.change;
         let is_enforced = config.failure_action() != FailureAction::Continue && config.max_failure_ratio == 0.0;
         let first = self.new.first();
@@ -477,24 +500,24 @@ impl<'a> Timeline<'a> {
                 .exempt_if(*has_lacked_room, Exemption::NoRoom)
                 .exempt_if(has_lost_process, Exemption::Kill)
                 .require(
-                    outcome != Outcome::Completed && self.view.now <= failed_by + self.history.slack(),
+                    outcome != ChangeResult::Completed && self.view.now <= failed_by + self.history.slack(),
                     format_args!("{} is {outcome:?} {:.1?} late", service.name(), self.view.now.since(failed_by)),
                 );
         }
     }
 
     /// A rollback that fails is not rolled back.
-    fn check_action(&self, outcome: Outcome, findings: &mut Findings) {
+    fn check_action(&self, outcome: ChangeResult, findings: &mut CheckResults) {
         let ImageChange { service, config, since, .. } = self.change;
         let rolls_back = config.failure_action() == FailureAction::Rollback && !is_rolling_back(service);
         findings.check(Violation::FailureAction).exempt_for(self.history.restore(*since)).require(
-            rolls_back == (outcome == Outcome::RolledBack),
+            rolls_back == (outcome == ChangeResult::RolledBack),
             format_args!("{} is {outcome:?} with the action {:?}", service.name(), config.failure_action()),
         );
     }
 
     /// Each slot has had its turn, and its process has failed or has served for the monitor time.
-    fn check_completion(&self, findings: &mut Findings) {
+    fn check_completion(&self, findings: &mut CheckResults) {
         let ImageChange { service, config, since, .. } = self.change;
         let has_failed_in = |process: &TaskProcess| {
             self.new.iter().any(|new| new.slot() == process.slot() && (has_failed(new) || !self.is_plain()))

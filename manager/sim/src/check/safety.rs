@@ -7,9 +7,9 @@ use itertools::Itertools as _;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{MovePhase, ServiceSpec, VolumeMove};
 
-use super::history::{History, REACTION_TIME};
+use super::history::{Disturbances, REACTION_TIME};
 use super::view::volume_of;
-use super::{ClusterView, Exemption, Findings, Violation};
+use super::{CheckResults, ClusterView, Exemption, Violation};
 use crate::script::MEMORY_BYTES;
 use crate::script::{Definition, ScriptStep, UserRequest};
 use crate::world::{End, TaskProcess, reserved_memory};
@@ -60,7 +60,7 @@ impl Safety {
         self.per_node.extend(spread.filter_map(|spec| volume_of(spec.task())).map(String::from));
     }
 
-    pub(super) fn note_adoptions(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn note_adoptions(&mut self, view: ClusterView<'_>, findings: &mut CheckResults) {
         for volume in view.state.moving_volumes() {
             let Some(record) =
                 volume.moving.as_ref().filter(|record| record.adopt && record.phase() == MovePhase::Switched)
@@ -104,9 +104,9 @@ impl Safety {
         &mut self,
         new: &TaskProcess,
         earlier: &[TaskProcess],
-        history: &History,
+        history: &Disturbances,
         view: ClusterView<'_>,
-        findings: &mut Findings,
+        findings: &mut CheckResults,
     ) {
         let service = view.service_of(new).filter(|service| service.spec().replicas() == Some(1));
         let is_single = service.is_some_and(|service| new.task().meta().created_ns > service.revision_ns);
@@ -130,7 +130,7 @@ impl Safety {
         check: Violation,
         new: &TaskProcess,
         earlier: &[TaskProcess],
-        findings: &mut Findings,
+        findings: &mut CheckResults,
         is_rival: impl Fn(&TaskProcess) -> bool,
     ) {
         let rivals = earlier.iter().positions(|other| other.runs() && is_rival(other)).collect_vec();
@@ -142,7 +142,13 @@ impl Safety {
             .require(rivals.is_empty(), format_args!("{new} and {names}"));
     }
 
-    fn check_memory(&self, new: &TaskProcess, earlier: &[TaskProcess], view: ClusterView<'_>, findings: &mut Findings) {
+    fn check_memory(
+        &self,
+        new: &TaskProcess,
+        earlier: &[TaskProcess],
+        view: ClusterView<'_>,
+        findings: &mut CheckResults,
+    ) {
         let known = earlier.iter().enumerate().filter(|(pid, _)| !self.forgotten.contains(pid)).map(|(_, other)| other);
         let on_node = known.filter(|other| other.runs() && other.node() == new.node()).chain([new]);
         let memory: i64 = on_node.map(|process| reserved_memory(&process.workload.spec)).sum();
@@ -167,9 +173,9 @@ impl Safety {
         &self,
         new: &TaskProcess,
         earlier: &[TaskProcess],
-        history: &History,
+        history: &Disturbances,
         view: ClusterView<'_>,
-        findings: &mut Findings,
+        findings: &mut CheckResults,
     ) {
         let Some(volume) = &new.workload.volume else { return };
         // One replica gets the data that one replica has had before, whatever its slot has used in between.

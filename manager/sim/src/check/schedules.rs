@@ -8,9 +8,9 @@ use itertools::Itertools as _;
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{JobRun, JobRunState, Service};
 
-use super::history::{History, REACTION_TIME};
+use super::history::{Disturbances, REACTION_TIME};
 use super::view::{has_healthy_program, has_limits, is_scheduled, overlap_of};
-use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::script::{Overlap, RUN_TIMEOUT, RUN_TIMEOUT_LABEL};
 use crate::world::{End, TaskProcess};
 
@@ -27,7 +27,7 @@ pub(super) struct Schedules {
 }
 
 impl Schedules {
-    pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
         let due = last_full_minute(view.now - CHECK_DELAY);
         for service in view.services().filter(|service| is_scheduled(service)) {
             if self.checked.insert(service.id.clone(), due) != Some(due) && service.meta().created_at() < due {
@@ -43,7 +43,13 @@ impl Schedules {
 }
 
 /// Checks what has happened in the minute from a due time.
-fn check_minute(service: &Service, due: UnixTime, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+fn check_minute(
+    service: &Service,
+    due: UnixTime,
+    history: &Disturbances,
+    view: ClusterView<'_>,
+    findings: &mut CheckResults,
+) {
     if !has_healthy_program(service) || view.wanted(service) == 0 {
         return;
     }
@@ -81,7 +87,13 @@ fn check_minute(service: &Service, due: UnixTime, history: &History, view: Clust
     }
 }
 
-fn check_result(service: &Service, run: &JobRun, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+fn check_result(
+    service: &Service,
+    run: &JobRun,
+    history: &Disturbances,
+    view: ClusterView<'_>,
+    findings: &mut CheckResults,
+) {
     let started = UnixTime::from_ns(run.started_ns);
     let of_run = view.world.processes_of(service).filter(|process| process.task().run == run.number);
     let successes = of_run.filter(|process| process.has_ended_as(End::Succeeded)).unique_by(|process| process.slot());
@@ -100,7 +112,7 @@ fn check_result(service: &Service, run: &JobRun, history: &History, view: Cluste
         .require(is_true, format_args!("run {} of {} is {:?}", run.number, service.name(), run.state()));
 }
 
-fn disturbance(service: &Service, since: UnixTime, history: &History, view: ClusterView<'_>) -> Option<Exemption> {
+fn disturbance(service: &Service, since: UnixTime, history: &Disturbances, view: ClusterView<'_>) -> Option<Exemption> {
     let since = since - REACTION_TIME;
     let has_failed = |process: &TaskProcess| {
         process.end.is_some_and(|(at, end)| at >= since && !matches!(end, End::Succeeded | End::Stopped))

@@ -9,8 +9,8 @@ use skep_proto::id::VolumeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{LostWrites, MovePhase, Standby, StandbyView, Volume, VolumeMove};
 
-use super::history::History;
-use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use super::history::Disturbances;
+use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::managers;
 use crate::script::{MachineEvent, ScriptStep};
 use crate::world::{End, NodeMachine, TaskProcess};
@@ -52,7 +52,7 @@ impl Standbys {
     }
 
     /// Checks the standbys that have just taken over.
-    pub(super) fn check_promotions(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check_promotions(&mut self, view: ClusterView<'_>, findings: &mut CheckResults) {
         for volume in view.state.moving_volumes() {
             if let Some(record) = volume.moving.as_ref().filter(|record| record.phase() == MovePhase::Switched)
                 && let Some(lost) = record.lost
@@ -69,7 +69,7 @@ impl Standbys {
         record: &VolumeMove,
         lost: LostWrites,
         view: ClusterView<'_>,
-        findings: &mut Findings,
+        findings: &mut CheckResults,
     ) {
         let machines = &view.world.machines;
         let (former, standby) = (&machines[&record.source_node_id], &machines[&record.target_node_id]);
@@ -102,7 +102,7 @@ impl Standbys {
         }
     }
 
-    pub(super) fn check_fences(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check_fences(&mut self, view: ClusterView<'_>, findings: &mut CheckResults) {
         self.superseded.retain(|copy| copy.exists(view));
         for SupersededCopy { node, volume, .. } in &self.superseded {
             let is_fenced = view.world.machines[node].disk.lacks_lease(volume, view.now);
@@ -114,7 +114,7 @@ impl Standbys {
     }
 
     /// A primary that reaches the managers is released from its lease in time, unless the user gives up its copy.
-    fn check_kill(&self, process: &TaskProcess, view: ClusterView<'_>, findings: &mut Findings) {
+    fn check_kill(&self, process: &TaskProcess, view: ClusterView<'_>, findings: &mut CheckResults) {
         let (machine, since) = (&view.world.machines[process.node()], view.now - LEASE_TIME);
         if !process.workload.volume.as_ref().is_some_and(|name| machine.disk.lacks_lease(name, view.now)) {
             return;
@@ -131,7 +131,7 @@ impl Standbys {
     }
 
     /// Checks what has not changed for the time of a lease.
-    pub(super) fn check_claims(&self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check_claims(&self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
         let since = view.now - LEASE_TIME;
         for volume in view.state.volumes_with_standby().filter(|volume| volume.moving.is_none()) {
             let (Some(record), Some(claim)) = (&volume.standby, pair::view(view.state, volume)) else { continue };
@@ -182,7 +182,7 @@ impl RealPair<'_> {
         self.age().is_some_and(|age| age <= MAX_CURRENT_AGE)
     }
 
-    fn check_claim(&self, claim: &StandbyView, exemption: Option<Exemption>, findings: &mut Findings) {
+    fn check_claim(&self, claim: &StandbyView, exemption: Option<Exemption>, findings: &mut CheckResults) {
         let name = &self.volume.id;
         let mut require = |holds: bool, claim: &str| {
             let check = findings.check(Violation::FalseProtection).exempt_for(exemption);
@@ -202,7 +202,7 @@ impl RealPair<'_> {
     }
 
     /// Either the copy follows its primary, or a condition says that it does not.
-    fn check_protection(&self, exemption: Option<Exemption>, view: ClusterView<'_>, findings: &mut Findings) {
+    fn check_protection(&self, exemption: Option<Exemption>, view: ClusterView<'_>, findings: &mut CheckResults) {
         let mut in_service = view.world.running().filter(|process| view.is_in_service(process));
         let is_used = in_service
             .any(|process| is_writer(process, self.primary, self.volume) && view.service_of(process).is_some());

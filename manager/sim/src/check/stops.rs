@@ -9,7 +9,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::NodeState;
 
 use super::view::is_withdrawn;
-use super::{ClusterView, Exemption, Findings, Mark, Violation};
+use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::managers::{Commit, INGRESS};
 use crate::script::ScriptStep;
 use crate::world::{DRAIN_TIMEOUT, NodeMachine, TaskProcess};
@@ -54,7 +54,7 @@ impl Stops {
         }
     }
 
-    pub(super) fn check(&mut self, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check(&mut self, view: ClusterView<'_>, findings: &mut CheckResults) {
         let processes = &view.world.processes;
         for (pid, withdrawal) in self.withdrawals.extract_if(.., |pid, _| processes[*pid].signalled.is_some()) {
             for machine in view.world.machines.values() {
@@ -70,7 +70,7 @@ impl Withdrawal {
         process: &TaskProcess,
         machine: &NodeMachine,
         view: ClusterView<'_>,
-        findings: &mut Findings,
+        findings: &mut CheckResults,
     ) {
         let was_away = !self.was_present(machine) || !self.was_present(&view.world.machines[process.node()]);
         let waited = view.now.since(self.at);

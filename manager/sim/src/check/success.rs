@@ -9,9 +9,9 @@ use skep_domain::rollout::Rollout;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{DeploymentResult, RestartCondition, Service, StackAction, StackDeployment, Task, UpdateState};
 
-use super::history::History;
+use super::history::Disturbances;
 use super::view::{has_healthy_program, is_scheduled, tolerates_failures};
-use super::{ClusterView, Exemption, Findings, Violation};
+use super::{CheckResults, ClusterView, Exemption, Violation};
 use crate::world::{End, TaskProcess};
 
 /// The monitor time of 5 s, less the time by which a heartbeat can overtake the report of an end.
@@ -29,7 +29,7 @@ pub(super) struct Success {
 }
 
 impl Success {
-    pub(super) fn check(&mut self, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+    pub(super) fn check(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
         for service in view.services().filter(|service| !is_scheduled(service)) {
             let key = (service.id.clone(), service.revision);
             if !self.services.contains(&key) && is_reported_as_converged(service, view) {
@@ -60,7 +60,7 @@ impl Success {
 }
 
 /// Checks a cluster whose faults have ended long ago: a client that waits for a service has its answer.
-pub(super) fn check_results(history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+pub(super) fn check_results(history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
     let has_result =
         |service: &&Service| has_healthy_program(service) && !service.is_job() && service.yields_to.is_empty();
     for service in view.services().filter(has_result) {
@@ -83,7 +83,7 @@ pub(super) fn check_results(history: &History, view: ClusterView<'_>, findings: 
 }
 
 /// Why a version that does not work may count as a success.
-fn exemption(service: &Service, history: &History, view: ClusterView<'_>) -> Option<Exemption> {
+fn exemption(service: &Service, history: &Disturbances, view: ClusterView<'_>) -> Option<Exemption> {
     let is_faulty = |process: &TaskProcess| {
         process.workload.is_broken()
             || process.end.is_some_and(|(_, end)| end != End::Stopped)
@@ -141,8 +141,8 @@ fn is_no_worse(new: &TaskProcess, service: &Service, view: ClusterView<'_>) -> b
     new.serves_from().is_none() && old.map_or_else(had_no_rival, had_stopped)
 }
 
-/// Whether a process has exited with 0 for good, and its predecessor had not yet shown that it keeps running. The update
-/// ends, and commands report the closed ports.
+/// Whether a process has exited with 0 for good, and its predecessor had not yet shown that it keeps running. The
+/// update ends, and commands report the closed ports.
 fn may_finish(new: &TaskProcess, view: ClusterView<'_>) -> bool {
     let created = new.task().meta().created_at();
     let had_served = |old: &TaskProcess| {
@@ -155,7 +155,12 @@ fn may_finish(new: &TaskProcess, view: ClusterView<'_>) -> bool {
 }
 
 /// The outcome has to be what the plan has announced.
-fn check_deployment(deployment: &StackDeployment, history: &History, view: ClusterView<'_>, findings: &mut Findings) {
+fn check_deployment(
+    deployment: &StackDeployment,
+    history: &Disturbances,
+    view: ClusterView<'_>,
+    findings: &mut CheckResults,
+) {
     for change in &deployment.changes {
         let service = view.services().find(|service| service.name() == change.name);
         let (is_done, excuse) = match (change.action(), service) {

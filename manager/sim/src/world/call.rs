@@ -10,7 +10,7 @@ use super::machine::Daemon;
 
 /// The connection from a caller to a callee at one moment.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Link {
+pub(super) struct NodeLink {
     is_up: bool,
     /// In each direction.
     delay: Duration,
@@ -28,13 +28,13 @@ pub(super) struct Call<T> {
     answer: Option<T>,
 }
 
-pub(super) enum Progress<T> {
+pub(super) enum CallState<T> {
     Pending(Call<T>),
     Lost,
     Answered(T),
 }
 
-impl Link {
+impl NodeLink {
     /// From a daemon to itself.
     pub(super) const LOCAL: Self =
         Self { is_up: true, delay: Duration::ZERO, is_caller_paused: false, is_callee_paused: false };
@@ -53,24 +53,24 @@ impl Link {
 }
 
 impl<T> Call<T> {
-    pub(super) fn start(asked: Moment, link: Link, now: UnixTime) -> Self {
+    pub(super) fn start(asked: Moment, link: NodeLink, now: UnixTime) -> Self {
         Self { asked, arrival: now + link.delay, answer: None }
     }
 
     /// Delivers what has arrived. `serve` is the handler of the callee. A message for a paused daemon waits in its
     /// socket.
-    pub(super) fn advance(mut self, link: Link, now: UnixTime, serve: impl FnOnce() -> T) -> Progress<T> {
+    pub(super) fn advance(mut self, link: NodeLink, now: UnixTime, serve: impl FnOnce() -> T) -> CallState<T> {
         let waits_for_caller = self.answer.is_some() && link.is_caller_paused;
         if !link.is_up && !waits_for_caller {
-            return Progress::Lost;
+            return CallState::Lost;
         }
         if self.answer.is_none() && self.arrival <= now && !link.is_callee_paused {
             (self.answer, self.arrival) = (Some(serve()), now + link.delay);
         }
         let is_delivered = self.arrival <= now && !link.is_caller_paused;
         match self.answer.take_if(|_| is_delivered) {
-            Some(answer) => Progress::Answered(answer),
-            None => Progress::Pending(self),
+            Some(answer) => CallState::Answered(answer),
+            None => CallState::Pending(self),
         }
     }
 }

@@ -14,7 +14,7 @@ use skep_proto::time::{UnixTime, duration_ns};
 use skep_proto::v1::{FloatingReport, FloatingVoteRequest};
 
 use super::NodeMachine;
-use super::call::{Call, Link, Progress};
+use super::call::{Call, CallState, NodeLink};
 use super::machine::Daemon;
 
 /// The kernel checks lifetimes once a second.
@@ -26,7 +26,7 @@ pub(crate) struct FloatingMember {
     /// When its kernel removes the address, or has removed it.
     pub(crate) address_until: UnixTime,
     promise: Promise,
-    candidate: Candidate,
+    candidate: Candidacy,
 }
 
 /// A machine has got the address.
@@ -38,7 +38,7 @@ pub(crate) struct Takeover {
 
 /// The memory of a daemon that may ask for the address.
 #[derive(Default)]
-struct Candidate {
+struct Candidacy {
     next_step: UnixTime,
     claim: Claim,
     vote: Option<Vote>,
@@ -74,8 +74,8 @@ struct VoteCall {
 }
 
 /// One candidate at one moment.
-struct Step<'a, 'b> {
-    candidate: Candidate,
+struct CandidateTurn<'a, 'b> {
+    candidate: Candidacy,
     /// The position of its machine.
     own: usize,
     machines: &'a mut [&'b mut NodeMachine],
@@ -90,7 +90,7 @@ impl FloatingMember {
     }
 
     pub(super) fn lose_memory(&mut self) {
-        self.candidate = Candidate::default();
+        self.candidate = Candidacy::default();
     }
 
     pub(super) fn boot(&mut self, steady: Duration, now: UnixTime) {
@@ -120,7 +120,7 @@ pub(super) fn catch_up(
         for own in 0..machines.len() {
             if machines[own].floating.candidate.timers().any(|at| at <= now) {
                 let candidate = std::mem::take(&mut machines[own].floating.candidate);
-                Step { candidate, own, machines: &mut machines, takeovers, now }.take();
+                CandidateTurn { candidate, own, machines: &mut machines, takeovers, now }.take();
             }
         }
         let timers = machines.iter().flat_map(|machine| machine.floating.candidate.timers());
@@ -129,14 +129,14 @@ pub(super) fn catch_up(
     }
 }
 
-impl Candidate {
+impl Candidacy {
     fn timers(&self) -> impl Iterator<Item = UnixTime> {
         let own = self.vote.as_ref().map_or(self.next_step, |vote| vote.deadline);
         self.calls.iter().map(|call| call.call.arrival).chain([own])
     }
 }
 
-impl Step<'_, '_> {
+impl CandidateTurn<'_, '_> {
     fn machine(&self) -> &NodeMachine {
         self.machines[self.own]
     }
@@ -240,8 +240,8 @@ impl Step<'_, '_> {
         }
     }
 
-    fn link(&self, voter: usize) -> Link {
-        if voter == self.own { Link::LOCAL } else { Link::between(self.machine(), Some(self.machines[voter])) }
+    fn link(&self, voter: usize) -> NodeLink {
+        if voter == self.own { NodeLink::LOCAL } else { NodeLink::between(self.machine(), Some(self.machines[voter])) }
     }
 
     fn deliver(&mut self) {
@@ -254,11 +254,11 @@ impl Step<'_, '_> {
             let known = assignment.floating.as_ref();
             let serve = || floating.promise.vote(known, NodeId::new(&caller), request, its_clock.steady(now));
             match call.advance(link, now, serve) {
-                Progress::Pending(call) if clock.steady(now) < call.asked.steady + PROMISE => {
+                CallState::Pending(call) if clock.steady(now) < call.asked.steady + PROMISE => {
                     self.candidate.calls.push(VoteCall { voter, request, call });
                 }
-                Progress::Answered(answer) if counts => self.count(answer),
-                Progress::Pending(_) | Progress::Answered(_) | Progress::Lost => {}
+                CallState::Answered(answer) if counts => self.count(answer),
+                CallState::Pending(_) | CallState::Answered(_) | CallState::Lost => {}
             }
         }
     }

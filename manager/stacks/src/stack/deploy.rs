@@ -10,7 +10,7 @@ use skep_domain::verification::is_available;
 use skep_domain::{defaults, services};
 use skep_plan::images::requests;
 use skep_plan::orchestrate::settle::{JOB_TIMEOUT, STOP_TIMEOUT};
-use skep_plan::verdict::{Change, STALL_TIMEOUT, StartStage, Verdict};
+use skep_plan::verdict::{AwaitedChange, STALL_TIMEOUT, StartStage, Verdict};
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{
@@ -212,7 +212,7 @@ fn take_steps(
 
 fn verdict_of_step(state: &State, step: &StackStep, timeout: Option<Duration>, times: RoundTimes) -> ServiceVerdict {
     let service = state.service(ServiceId::new(&step.service_id)).unwrap_or_default();
-    let change = Change {
+    let change = AwaitedChange {
         made_at: UnixTime::from_ns(step.applied_ns),
         revision: Some(step.service_revision),
         affects_service: step.is_changed,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_domain::crash_loop;
 use skep_plan::progress;
 use skep_plan::verdict::client::where_it_hangs;
-use skep_plan::verdict::{self, Change, Problem, Verdict, live_tasks};
+use skep_plan::verdict::{self, AwaitedChange, Problem, Verdict, live_tasks};
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, ServiceProgress, Task, TaskState};
@@ -52,7 +52,7 @@ impl DeploymentFailure {
 }
 
 /// The verdict about a service of a stack. A deployment does not wait for the runs of a job with a schedule.
-pub(super) fn verdict(state: &State, service: &Service, change: Change, now: UnixTime) -> ServiceVerdict {
+pub(super) fn verdict(state: &State, service: &Service, change: AwaitedChange, now: UnixTime) -> ServiceVerdict {
     if state.settings(service).schedule.is_some() {
         return Verdict::Succeeded { has_ended: false };
     }

@@ -2,7 +2,7 @@
 
 use prost::Message;
 use skep_admission::access::{Permit, Right, quotas};
-use skep_plan::verdict::{Change, Verdict};
+use skep_plan::verdict::{AwaitedChange, Verdict};
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
@@ -362,7 +362,7 @@ fn repetition(
 fn problems(state: &State, content: &StackRevision, now: UnixTime) -> Vec<String> {
     let mut problems = Vec::new();
     for service in content.services.iter().filter_map(|service| content::service(state, service.name())) {
-        match failure::verdict(state, &service, Change::none(now), now) {
+        match failure::verdict(state, &service, AwaitedChange::none(now), now) {
             Verdict::Succeeded { .. } => {}
             Verdict::Pending { .. } => {
                 let ServiceProgress { running, wanted, .. } = skep_plan::progress::of(state, &service);

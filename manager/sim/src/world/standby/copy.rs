@@ -8,7 +8,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::StandbyOrder;
 
 use crate::world::NodeMachine;
-use crate::world::call::{Call, Link, Progress};
+use crate::world::call::{Call, CallState, NodeLink};
 use crate::world::disk::{Disk, Error, VolumeCopy};
 
 /// A standby copy on the disk.
@@ -27,10 +27,10 @@ pub(super) struct IncomingCopy {
     pub(super) ledger: StandbyLedger,
     /// That of the last pass.
     pub(super) error: String,
-    pass: Option<Call<Result<Snapshot, Error>>>,
+    pass: Option<Call<Result<SentSnapshot, Error>>>,
 }
 
-struct Snapshot {
+struct SentSnapshot {
     volumes: BTreeMap<String, VolumeCopy>,
     taken: UnixTime,
 }
@@ -44,7 +44,7 @@ impl IncomingCopy {
 /// Begins a pass, unless one is in progress.
 pub(super) fn ask(standby: &mut NodeMachine, order: &StandbyOrder, primary: Option<&NodeMachine>, now: UnixTime) {
     order.images.iter().for_each(|spec| _ = standby.disk.fetch(&spec.image, now));
-    let (link, asked) = (Link::between(standby, primary), standby.clock.moment(now));
+    let (link, asked) = (NodeLink::between(standby, primary), standby.clock.moment(now));
     let stored = standby.disk.standbys.entry(order.id.clone()).or_default();
     let ledger = StandbyLedger::new(stored.is_revoked, stored.content, asked);
     let loaded = IncomingCopy { ledger, error: String::new(), pass: None };
@@ -53,14 +53,14 @@ pub(super) fn ask(standby: &mut NodeMachine, order: &StandbyOrder, primary: Opti
 }
 
 pub(super) fn deliver(standby: &mut NodeMachine, order: &StandbyOrder, primary: Option<&NodeMachine>, now: UnixTime) {
-    let link = Link::between(standby, primary);
+    let link = NodeLink::between(standby, primary);
     let Some(copy) = standby.standby.copies.get_mut(&order.id) else { return };
     let Some(pass) = copy.pass.take() else { return };
     let asked = pass.asked;
     let snapshot = match pass.advance(link, now, || take_snapshot(&order.id, primary.ok_or(Error::Connection)?, now)) {
-        Progress::Pending(pass) => return copy.pass = Some(pass),
-        Progress::Lost => Err(Error::Connection),
-        Progress::Answered(snapshot) => snapshot,
+        CallState::Pending(pass) => return copy.pass = Some(pass),
+        CallState::Lost => Err(Error::Connection),
+        CallState::Answered(snapshot) => snapshot,
     };
     match snapshot.and_then(|snapshot| store(&order.id, snapshot, asked.unix, &mut standby.disk)) {
         Ok(()) => {
@@ -82,7 +82,7 @@ pub(in crate::world) fn pull(
     store(id, take_snapshot(id, primary, now)?, wall, disk)
 }
 
-fn take_snapshot(id: &str, primary: &NodeMachine, now: UnixTime) -> Result<Snapshot, Error> {
+fn take_snapshot(id: &str, primary: &NodeMachine, now: UnixTime) -> Result<SentSnapshot, Error> {
     let mut orders = primary.assignment.standby.iter().flat_map(|orders| &orders.outgoing);
     let copy = |name: &String| {
         let claim = primary.assignment.volumes.iter().find(|claim| claim.name == *name && claim.named)?;
@@ -91,10 +91,10 @@ fn take_snapshot(id: &str, primary: &NodeMachine, now: UnixTime) -> Result<Snaps
         Some((name.clone(), copy))
     };
     let volumes = orders.find(|order| order.id == id).and_then(|order| order.volumes.iter().map(copy).collect());
-    Ok(Snapshot { volumes: volumes.ok_or(Error::NoVolume)?, taken: now })
+    Ok(SentSnapshot { volumes: volumes.ok_or(Error::NoVolume)?, taken: now })
 }
 
-fn store(id: &str, snapshot: Snapshot, asked: UnixTime, disk: &mut Disk) -> Result<(), Error> {
+fn store(id: &str, snapshot: SentSnapshot, asked: UnixTime, disk: &mut Disk) -> Result<(), Error> {
     if disk.is_full {
         return Err(Error::Full);
     }

@@ -8,7 +8,7 @@ use skep_proto::v1::StandbyOrder;
 
 use super::incoming_order;
 use crate::world::NodeMachine;
-use crate::world::call::{Call, Link, Progress};
+use crate::world::call::{Call, CallState, NodeLink};
 
 /// What a primary knows about one epoch.
 pub(super) struct Renewal {
@@ -41,7 +41,7 @@ pub(super) fn ask(primary: &mut NodeMachine, order: &StandbyOrder, standby: Opti
     if !order.volumes.iter().all(|name| epoch_of(name) == Some(order.epoch)) {
         return;
     }
-    let (link, asked) = (Link::between(primary, standby), primary.clock.moment(now));
+    let (link, asked) = (NodeLink::between(primary, standby), primary.clock.moment(now));
     let first = Renewal { granted: asked.steady, complains: false, request: None };
     let renewal = primary.standby.renewals.entry(key(order)).or_insert(first);
     renewal.request.get_or_insert(Call::start(asked, link, now));
@@ -53,14 +53,14 @@ pub(super) fn deliver(
     standby: Option<&mut NodeMachine>,
     now: UnixTime,
 ) {
-    let link = Link::between(primary, standby.as_deref());
+    let link = NodeLink::between(primary, standby.as_deref());
     let Some(renewal) = primary.standby.renewals.get_mut(&key(order)) else { return };
     let Some(request) = renewal.request.take() else { return };
     let deadline = primary.clock.when(request.asked.steady + LEASE, now);
     match request.advance(link, now, || standby.is_some_and(|standby| grant(standby, order, &primary.name, now))) {
-        Progress::Pending(request) => renewal.request = Some(request),
-        Progress::Lost | Progress::Answered(false) => {}
-        Progress::Answered(true) => {
+        CallState::Pending(request) => renewal.request = Some(request),
+        CallState::Lost | CallState::Answered(false) => {}
+        CallState::Answered(true) => {
             renewal.granted = primary.clock.steady(now);
             let volumes = primary.disk.volumes.iter_mut().filter(|(name, _)| order.volumes.contains(name));
             let leases = volumes.filter_map(|(_, volume)| volume.lease.as_mut());

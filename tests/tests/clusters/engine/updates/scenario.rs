@@ -22,8 +22,8 @@ pub(super) enum Step {
     Detached,
     /// An update whose tasks fail, with this failure action.
     Break(FailureAction),
-    /// An update that ends the failures. It is a new version: with start-first, Skep may still run the tasks of the last
-    /// working one, and would have nothing to replace.
+    /// An update that ends the failures. It is a new version: with start-first, Skep may still run the tasks of the
+    /// last working one, and would have nothing to replace.
     Repair,
 }
 
