@@ -52,7 +52,9 @@ def list_mutants():
     """All mutants inside of functions, each with its number."""
     command = ["scripts/setup.sh", "run", "cargo-mutants", "mutants", "--workspace", "--list", "--json"]
     listed = json.loads(subprocess.check_output(command + [f"--file={name}" for name in FILES]))
-    return [dict(mutant, number=number) for number, mutant in enumerate(listed) if mutant["function"]]
+    # Two bodies of a function that returns `impl Trait` would have different types.
+    usable = [mutant for mutant in listed if mutant["function"] and "impl" not in mutant["function"]["return_type"]]
+    return [dict(mutant, number=number) for number, mutant in enumerate(usable)]
 
 
 def offset(source, position):

@@ -14,7 +14,7 @@ use skep_proto::formats::WIRE;
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
-use skep_proto::v1::{self, Action, HealthState, ServiceSpec, TaskState};
+use skep_proto::v1::{self, Action, ServiceSpec, TaskState};
 use skep_state::{State, Value};
 
 use crate::{id, node};
@@ -199,7 +199,7 @@ pub(crate) fn report(task: &v1::Task, state: TaskState) -> Action {
     Action::new(v1::TaskChange {
         id: task.id.clone(),
         status,
-        health: if state == TaskState::Running { HealthState::Verified } else { HealthState::Starting }.into(),
+        verified: state == TaskState::Running,
         ..Default::default()
     })
 }
