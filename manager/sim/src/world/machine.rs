@@ -18,7 +18,7 @@ use super::moves::Transfer;
 use super::routers::Routers;
 use super::session::Session;
 use super::standby::StandbyMemory;
-use super::tunnel::Tunnel;
+use super::tunnel::NodeTunnel;
 use crate::script::MachineEvent;
 
 /// A longer latency is a fault. With a shorter one, all promises about times hold.
@@ -40,7 +40,7 @@ pub(crate) struct NodeMachine {
     pub(crate) clock: Clock,
     pub(crate) balancer: Balancer,
     pub(crate) floating: FloatingMember,
-    pub(super) tunnel: Tunnel,
+    pub(super) tunnel: NodeTunnel,
     /// When the last [`MachineEvent`] happened, or the machine was last slow.
     pub(crate) last_event: UnixTime,
     /// The same without what concerns only its connections to other nodes.
@@ -161,7 +161,7 @@ impl NodeMachine {
         self.containers.values_mut().for_each(|container| container.lose_power(processes, now));
         self.reservations.clear();
         self.disk.volumes.values_mut().flat_map(|volume| &mut volume.lease).for_each(|lease| lease.1 = now);
-        (self.balancer, self.tunnel) = (Balancer::default(), Tunnel::default());
+        (self.balancer, self.tunnel) = (Balancer::default(), NodeTunnel::default());
         self.floating.boot(self.clock.steady(now), now);
         self.lose_memory();
     }

@@ -25,7 +25,7 @@ const FLAP_TIME: Duration = Duration::from_secs(8);
 
 /// The tunnel of one machine. It outlives the daemon.
 #[derive(Default)]
-pub(super) struct Tunnel {
+pub(super) struct NodeTunnel {
     /// `None`: the data path is plain.
     address: Option<IpAddr>,
     is_relay: bool,
@@ -44,7 +44,7 @@ pub(crate) struct Underlay {
     paths: BTreeMap<(String, String), (PathState, UnixTime)>,
 }
 
-impl Tunnel {
+impl NodeTunnel {
     pub(super) fn blocked_nodes(&self) -> Vec<String> {
         let blocked = self.probes.blocked();
         self.peers.iter().filter(|(_, peer)| blocked.contains(&peer.address)).map(|(name, _)| name.clone()).collect()
