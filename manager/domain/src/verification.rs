@@ -126,7 +126,7 @@ pub fn may_complete(task: &Task) -> bool {
     task.replaces.as_ref().map_or(!task.is_canary, |replaces| replaces.may_complete)
 }
 
-/// Whether the stop of a task would take a replica away. Unlike [`serves`], this is false if its node is down.
+/// Whether the stop of a task would take a replica away. Unlike [`Task::serves`], this is false if its node is down.
 pub fn is_available(state: &State, task: &Task) -> bool {
     task.is_ready() && !is_lost(state, task)
 }
