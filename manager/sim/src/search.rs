@@ -18,7 +18,7 @@ const COMPARE_INTERVAL: u64 = 16;
 /// A range of seeds, and how to run them.
 #[derive(Debug)]
 pub struct SeedSearch<'a> {
-    /// The seeds.
+    /// The seeds to run.
     pub seeds: Range<u64>,
     /// The features that they may use.
     pub features: &'a [Feature],

@@ -11,7 +11,7 @@ pub type PublicKey = [u8; 32];
 /// Another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Its public key.
+    /// The WireGuard public key of the peer.
     pub key: [u8; 32],
     /// Its address inside the tunnel.
     pub address: IpAddr,

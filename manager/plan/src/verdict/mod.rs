@@ -117,7 +117,7 @@ impl<P> Verdict<P> {
 pub enum StartStage {
     /// No container with the present specification has started.
     Preparing,
-    /// One has.
+    /// A container with the present specification has started.
     Started,
     /// All tasks are ready, but not for long enough.
     Ready,
@@ -281,7 +281,7 @@ impl<'a> ChangedService<'a> {
     /// Waits for the service, unless nothing has happened for too long.
     fn while_converging(self, progress: &ServiceProgress) -> Verdict<Problem<'a>> {
         let (stage, until) = (self.stage(progress), self.stall_deadline(self.tasks()));
-        // Without a change, nobody has waited yet.
+        // Without a change there is no start time for the timeout, so monitored tasks are not reported as stalled.
         let is_only_monitored = stage == StartStage::Ready && self.change.made_at == UnixTime::EPOCH;
         if self.now < until || is_only_monitored {
             return Verdict::Pending { stage, until };

@@ -58,7 +58,7 @@ impl Clock {
         UnixTime::from_ns(wall_ns - self.highest_offset_ns)
     }
 
-    /// The latest one.
+    /// The latest true time at which the wall clock can have shown this value.
     pub(crate) fn latest(&self, wall_ns: i64) -> UnixTime {
         UnixTime::from_ns(wall_ns - self.lowest_offset_ns)
     }
