@@ -34,6 +34,8 @@ use skep_lab::{Lab, Plan, Stage, leftovers};
 pub const DEADLINE: Duration = Duration::from_secs(60);
 /// The longest that one request may take.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest that the API may take. It must exceed the time for which the daemon itself waits for a dead node.
+const API_TIMEOUT: Duration = Duration::from_secs(20);
 /// The first pauses of [`eventually`]. Most attempts start `skep`, which takes a third of a core at this rate.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The pauses grow to this, so that a long wait leaves the CPUs to other tests.
@@ -463,7 +465,7 @@ pub fn origin_of_results() -> Result<String> {
 
 /// Sends `GET path` to the Engine API. Returns the JSON of the response.
 pub fn api(socket: &Path, path: &str) -> Result<serde_json::Value> {
-    let (_, body) = request(UnixStream::connect(socket)?, "GET", path, None, REQUEST_TIMEOUT)?;
+    let (_, body) = request(UnixStream::connect(socket)?, "GET", path, None, API_TIMEOUT)?;
     Ok(body)
 }
 
