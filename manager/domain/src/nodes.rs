@@ -180,9 +180,10 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
     let (now, timeout) = (inputs.now, timeouts.heartbeat);
     let heartbeat = inputs.heartbeats.get(node.id());
     let since_heartbeat = now.since(heartbeat.map_or(inputs.elected_at, |heartbeat| heartbeat.at));
-    // A node that has just registered may not have sent a heartbeat to this leader. A change in the future means that
-    // the manager that wrote the object has a clock that is ahead.
-    let since_registered = draft.now.checked_since(node.meta().updated_at()).filter(|_| !host_reachable(node));
+    // A node that has just registered may not have sent a heartbeat to this leader. A time in the future means that
+    // the manager that wrote it has a clock that is ahead.
+    let registered_at = if node_state(node) == NodeState::Ready { state_since(node) } else { node.meta().updated_at() };
+    let since_registered = draft.now.checked_since(registered_at).filter(|_| !host_reachable(node));
     let silence = since_registered.map_or(since_heartbeat, |since| since.min(since_heartbeat));
 
     let left = heartbeat.is_some_and(|heartbeat| heartbeat.left);
@@ -200,7 +201,8 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
     let locked_out = inputs.locked_out.get(node.id()).filter(|_| is_silent && !left && answer == PortAnswer::Accepted);
     if let Some((cause, message)) = locked_out.filter(|(_, message)| *message != node.status().message).cloned() {
         let (state, cause) = (NodeState::Down.into(), cause.into());
-        set_status(draft, node, NodeStatus { state, message, host_reachable: true, cause, ..NodeStatus::default() });
+        let status = NodeStatus { state, message, host_reachable: true, cause, ..NodeStatus::default() };
+        set_status(draft, node, status, silence);
         return Some(now);
     }
     let (state, cause) = match node_state(node) {
@@ -212,7 +214,7 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
                 (NodeCondition::Ready, until) if heartbeat.is_none() => (NodeCondition::Unknown, until),
                 known => known,
             };
-            if set_condition(draft, node, condition, timeouts) {
+            if set_condition(draft, node, condition, silence, timeouts) {
                 return Some(now);
             }
             return until.map(when_silent_for);
@@ -244,12 +246,19 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
         NodeState::Down => return Some(when_silent_for(JOIN_TIMEOUT).min(now + REJOIN_CHECK_INTERVAL)),
     };
     let message = explanation(cause).to_owned();
-    set_status(draft, node, NodeStatus { state: state.into(), cause: cause.into(), message, ..NodeStatus::default() });
+    let status = NodeStatus { state: state.into(), cause: cause.into(), message, ..NodeStatus::default() };
+    set_status(draft, node, status, silence);
     Some(now)
 }
 
 /// Stores the condition of a node. Returns whether its state changed.
-fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, timeouts: Timeouts) -> bool {
+fn set_condition(
+    draft: &mut Draft<'_>,
+    node: &Node,
+    condition: NodeCondition,
+    silence: Duration,
+    timeouts: Timeouts,
+) -> bool {
     let (state, message, host_reachable) = match condition {
         NodeCondition::Unknown => return false,
         NodeCondition::Ready => (NodeState::Ready, String::new(), false),
@@ -273,7 +282,7 @@ fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, t
         if let NodeCondition::Down(cause) = condition {
             status.set_cause(cause);
         }
-        set_status(draft, node, status);
+        set_status(draft, node, status, silence);
     }
     changed
 }
@@ -285,7 +294,7 @@ fn end_attachments(draft: &mut Draft<'_>, node: &Node) -> Option<Duration> {
     let view = draft.state.clone();
     let mut attachments = view.attachments_of_node(node.id()).peekable();
     attachments.peek()?;
-    let left = (node.meta().updated_at() + ATTACHMENT_TIMEOUT).since(draft.now);
+    let left = (state_since(node) + ATTACHMENT_TIMEOUT).since(draft.now);
     if !left.is_zero() {
         return Some(left);
     }
@@ -318,10 +327,15 @@ fn joined_again(state: &State, node: &Node) -> bool {
     state.nodes_named(&own.1).any(|other| is_next(other) && host(other).as_ref() == Some(&own))
 }
 
-/// Replaces the status of a node. The address stays.
-fn set_status(draft: &mut Draft<'_>, node: &Node, status: NodeStatus) {
+/// Replaces the status of a node, `silence` after its last heartbeat. The address stays.
+fn set_status(draft: &mut Draft<'_>, node: &Node, status: NodeStatus, silence: Duration) {
     let old = node.status();
-    let since_ns = if old.state == status.state { old.since_ns } else { draft.now.as_ns() };
+    let is_absent = |status: &NodeStatus| status.host_reachable || status.state() == NodeState::Down;
+    let since_ns = match (is_absent(old), is_absent(&status)) {
+        (true, true) => old.since_ns,
+        (false, true) => (draft.now - silence).as_ns(),
+        (_, false) => draft.now.as_ns(),
+    };
     let status = NodeStatus { address: old.address.clone(), since_ns, ..status };
     draft.change_node(NodeChange { id: node.id.clone(), status: Some(status), ..NodeChange::default() });
 }
@@ -334,6 +348,12 @@ pub fn has_registered(node: &Node) -> bool {
 /// The state of a node. `Unknown`: the node has never registered.
 pub fn node_state(node: &Node) -> NodeState {
     node.status().state()
+}
+
+/// Since when a node sends heartbeats, or sends none. Unlike the time of its last write, this does not change with its
+/// labels, or if a disconnected node becomes down.
+pub fn state_since(node: &Node) -> UnixTime {
+    node.status().since().max(node.meta().created_at())
 }
 
 /// Whether the node sends no heartbeats although its host is reachable.

@@ -56,9 +56,11 @@ impl Rollout {
             Self::Done => (UpdateState::Completed, UpdateState::RollbackCompleted, "completed"),
         };
         let (state, what) = if is_rollback(service) { (of_rollback, "rollback") } else { (of_update, "update") };
+        // After a block, the earlier failures and delays still count.
+        let begins = self == Self::Running && Self::of(service) != Self::Blocked;
         UpdateStatus {
             state: state.into(),
-            started_ns: if self == Self::Running { now.as_ns() } else { service.update_status().started_ns },
+            started_ns: if begins { now.as_ns() } else { service.update_status().started_ns },
             completed_ns: if self == Self::Done { now.as_ns() } else { 0 },
             message: format!("{what} {words}{details}"),
         }
@@ -97,6 +99,16 @@ pub fn is_completed_update(status: &UpdateStatus) -> bool {
 /// The status of a rollback that begins now.
 pub fn new_rollback(message: String, now: UnixTime) -> UpdateStatus {
     UpdateStatus { state: UpdateState::RollbackStarted.into(), started_ns: now.as_ns(), completed_ns: 0, message }
+}
+
+/// The status of an update that begins again, so that earlier failures no longer count. The planner sets its start time.
+pub fn resumed() -> UpdateStatus {
+    Rollout::Running.status(&Service::default(), "", UnixTime::EPOCH)
+}
+
+/// Whether a rollout was [`resumed`], and has no start time yet.
+pub fn awaits_start(service: &Service) -> bool {
+    Rollout::of(service) == Rollout::Running && service.update_status().started_at() == UnixTime::EPOCH
 }
 
 /// Whether new tasks have failed in the rollout of a revision, so that it was paused or rolled back.

@@ -22,7 +22,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Node, Relocation, Service, ServiceRelocations, Task, TaskState, service_spec::Mode};
 use skep_state::State;
 
-use crate::schedule;
+use crate::{schedule, verdict};
 
 /// Without a request, tasks relocate only after this time without new tasks of the service and without changes of
 /// nodes. A node that comes and goes then gets no tasks.
@@ -196,7 +196,7 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
     let remains = |id: &String| view.task(TaskId::new(id)).is_some_and(|task| is_live(&task));
     let mut next = service.clone();
     next.relocating.retain(remains);
-    next.rebalancing &= !has_blocked_successor(view, &next);
+    next.rebalancing = service.rebalancing && can_continue(view, &next, draft.now);
     let is_next_step = next.relocating.is_empty() && is_complete(view, service);
     let until = (is_next_step && !service.rebalancing).then(|| wait_until(view, service, draft.now)).flatten();
     if is_next_step && until.is_none() {
@@ -220,7 +220,16 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
     until
 }
 
-/// Whether the room for a relocation was taken meanwhile. The request then ends, so that no client waits for ever.
+/// Whether a request can get further without the user. Otherwise it ends, so that no client waits for ever, and no task
+/// relocates long after anybody expects it.
+fn can_continue(view: &State, service: &Service, now: UnixTime) -> bool {
+    let shortfall = verdict::slots::shortfall(view, service, None, service.meta().updated_at(), now);
+    matches!(Rollout::of(service), Rollout::Running | Rollout::Done)
+        && !shortfall.is_some_and(|shortfall| shortfall.is_stuck)
+        && !has_blocked_successor(view, service)
+}
+
+/// Whether the room for a relocation was taken meanwhile.
 fn has_blocked_successor(view: &State, service: &Service) -> bool {
     view.tasks_of_service(service.id()).any(|task| {
         let is_successor = is_live(task) && service.relocating.contains(&task.replaces().task_id);

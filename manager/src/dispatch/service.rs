@@ -95,7 +95,8 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         let needs_test =
             moved.is_some_and(|node| node.reachability() == Reachability::Direct && node.manager.is_none());
         drop(view);
-        let known = known.as_ref().map(|node| node.status()).filter(|status| status.state() == NodeState::Ready);
+        let was_ready = |status: &&NodeStatus| status.state() == NodeState::Ready && !status.host_reachable;
+        let known = known.as_ref().map(|node| node.status()).filter(was_ready);
         let change = NodeChange {
             id: peer.node_id.to_string(),
             description: Some(description),

@@ -9,7 +9,7 @@ use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::canonical::{is_same_task, replaces_tasks, same_meaning};
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, ServiceRevision, ServiceSpec};
+use skep_proto::v1::{Service, ServiceRevision, ServiceSpec, UpdateStatus};
 
 /// Maximum number of earlier specifications that a service keeps.
 const MAX_HISTORY: usize = 9;
@@ -70,13 +70,22 @@ fn is_updating(service: &Service) -> bool {
     Rollout::of(service) != Rollout::Done && !rollout::is_rollback(service)
 }
 
-/// Whether an unfinished rollout stays as it is, because `next` changes neither tasks nor their placement. A request
-/// that changes nothing at all resumes the rollout.
-fn keeps_rollout(service: &Service, next: &ServiceSpec) -> bool {
-    Rollout::of(service) != Rollout::Done
-        && !same_meaning(service.spec(), next)
-        && !replaces_tasks(service.spec(), next)
-        && service.spec().task().placement() == next.task().placement()
+/// The status of the rollout after a change to `next`. `None`: the planner begins a rollout if a task is outdated.
+///
+/// An unfinished rollout must outlive a change that keeps its tasks. Otherwise nothing would monitor them any more.
+fn status_after(service: &Service, next: &ServiceSpec) -> Option<UpdateStatus> {
+    let (status, spec) = (service.update_status.clone()?, service.spec());
+    let state = Rollout::read(&status);
+    if state == Rollout::Done {
+        // The history shows the result of the revision.
+        return (spec == next && rollout::is_completed_update(&status)).then_some(status);
+    }
+    if replaces_tasks(spec, next) {
+        return None;
+    }
+    let is_resumed = state == Rollout::Paused && same_meaning(spec, next);
+    let may_move_tasks = spec.task().placement() != next.task().placement();
+    Some(if is_resumed || may_move_tasks { rollout::resumed() } else { status })
 }
 
 impl Valid<ServiceSpec> {
@@ -93,7 +102,7 @@ impl Valid<ServiceSpec> {
             self.0.task.clone_from(&service.spec().task);
         }
         let is_same = service.spec.as_ref() == Some(&self.0);
-        let keeps_rollout = keeps_rollout(service, &self.0);
+        let update_status = status_after(service, &self.0);
         let continues = continues_deployment(service, &self.0) || continues_update(service, &self.0);
         let (previous_spec, previous_spec_version) = if continues {
             (service.previous_spec.clone(), service.previous_spec_version)
@@ -107,11 +116,7 @@ impl Valid<ServiceSpec> {
             spec: Some(self.0),
             previous_spec,
             previous_spec_version,
-            // The history shows the result of the revision.
-            update_status: service
-                .update_status
-                .clone()
-                .filter(|status| keeps_rollout || (is_same && rollout::is_completed_update(status))),
+            update_status,
             failed_revision: 0,
             undoes_failure: service.undoes_failure && continues,
             changed_by: if is_same { &service.changed_by } else { changed_by }.to_owned(),

@@ -12,12 +12,12 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 
-use crate::nodes::{is_silent, node_name, node_state};
+use crate::nodes::{is_silent, node_name, node_state, state_since};
 use crate::volumes::{copy_on, users};
 
 /// A copy that lags further behind its primary takes over only if the user says so.
 const MAX_LAG: Duration = Duration::from_secs(60);
-/// The age of a current copy, and the time in which managers notice a silent node.
+/// The age of a current copy, and the time until the managers learn that it is no longer current.
 const NOTICE_TIME: Duration = Duration::from_secs(10);
 
 /// The volumes that have one standby copy.
@@ -107,12 +107,11 @@ impl<'a> Pair<'a> {
             return (self.report.content_ns != 0).then(|| UnixTime::from_ns(self.report.content_ns));
         }
         // The report has no time. It was true until shortly before the standby fell silent, or else it still is.
-        let changed = |node: &Node| node.meta().updated_at();
-        let known = match self.primary().filter(|_| is_reachable(&node)) {
-            Some(primary) => {
-                self.volumes.iter().map(|volume| volume.meta().updated_at()).fold(changed(&primary), UnixTime::max)
-            }
-            None => changed(&node),
+        let known = if is_reachable(&node) {
+            let records = self.volumes.iter().map(|volume| volume.meta().updated_at());
+            records.chain(self.primary().map(|primary| primary.meta().updated_at())).max()?
+        } else {
+            state_since(&node)
         };
         Some(known - NOTICE_TIME)
     }

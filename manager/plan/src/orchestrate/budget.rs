@@ -5,11 +5,11 @@
 //!
 //! | phase | the slot | counts as |
 //! |---|---|---|
-//! | `Idle` | serves, and is not being replaced; or its task ended for good | nothing |
+//! | `Idle` | serves, and is not being replaced; or its old task ended for good | nothing |
 //! | `Preparing` | serves; its successor gets a node and the image | preparing |
 //! | `Unscheduled` | has a successor that found no node or no address | unscheduled |
 //! | `Verifying` | has a new task that is not [accepted](SlotBudget::accepts) yet | verifying |
-//! | `Decided` | has a new task that was accepted, or has failed | verifying, until the update's `delay` has passed |
+//! | `Decided` | has a new task that was accepted, failed or ended | verifying, until the update's `delay` has passed |
 //! | `Down` | does not serve, and is expected to do so again | down, for five minutes at most |
 //! | `Abandoned` | has a task without a node, on a lost or unresponsive node, or in a crash loop | nothing |
 //!
@@ -30,6 +30,7 @@ use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::slots::{Slot, SlotState, Slots};
 use skep_domain::services::target::Target;
 use skep_domain::verification::{self, is_available};
+use skep_proto::id::TaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, ReplacementCause, ReplacementOrder, Task, Wait};
 
@@ -159,9 +160,7 @@ impl SlotBudget {
         if !self.accepts(task) && !task.is_between_runs() {
             return SlotPhase::Verifying;
         }
-        // A restart does not begin the delay again.
-        let first = Some(task.history().first_serving_at()).filter(|at| *at != UnixTime::EPOCH);
-        SlotPhase::Decided { at: first.unwrap_or(task.serving_since()) }
+        accepted(task)
     }
 
     /// Whether a task with the current specification has shown enough. The first one is accepted when it is verified,
@@ -201,17 +200,23 @@ impl SlotBudget {
     }
 }
 
+fn accepted(task: &Task) -> SlotPhase {
+    // A restart does not begin the delay again.
+    let first = Some(task.history().first_serving_at()).filter(|at| *at != UnixTime::EPOCH);
+    SlotPhase::Decided { at: first.unwrap_or(task.serving_since()) }
+}
+
 fn phase_without_task(target: &Target<'_>, slot: &Slot<'_>) -> SlotPhase {
-    let gets_new_version = match slot.last() {
+    let is_in_rollout = match slot.last() {
         Some(last) => is_of_active_rollout(target, last),
         None => Rollout::of(target.service).is_active(),
     };
-    if slot.state == SlotState::Done {
-        SlotPhase::Idle
-    } else if gets_new_version {
-        SlotPhase::Verifying
-    } else {
-        SlotPhase::Down { until: None }
+    let ended_for_good = slot.last().filter(|_| slot.state == SlotState::Done);
+    match (is_in_rollout, ended_for_good) {
+        (true, Some(last)) => accepted(last),
+        (true, None) => SlotPhase::Verifying,
+        (false, Some(_)) => SlotPhase::Idle,
+        (false, None) => SlotPhase::Down { until: None },
     }
 }
 
@@ -236,7 +241,10 @@ fn phase_if_awaited(target: &Target<'_>, task: &Task, now: UnixTime) -> Option<S
     // A task that has replaced a working one is awaited, even if earlier successors have failed.
     let replaces_working_task = task.replaces().worked && task.replaces().cause() != ReplacementCause::Restart;
     let is_hopeless = is_lost(target.state, task) || (crash_loop::is_looping(task, now) && !replaces_working_task);
-    let until = task.meta().created_at() + DOWN_TIMEOUT;
+    // A successor may have waited for its image or its turn while the slot still served.
+    let predecessor = target.state.task(TaskId::new(&task.replaces().task_id));
+    let stopped_at = predecessor.map(|old| old.deregistered_at()).unwrap_or_default();
+    let until = task.meta().created_at().max(stopped_at) + DOWN_TIMEOUT;
     (!task.is_ready() && !is_hopeless && now < until).then_some(SlotPhase::Down { until: Some(until) })
 }
 
@@ -247,9 +255,8 @@ fn is_of_active_rollout(target: &Target<'_>, task: &Task) -> bool {
 /// When the slot failed in an unfinished rollout. It then holds up no other slot, because the failure ratio decides
 /// whether the rollout continues. But it does while a drain or a restart gives it another task of the old version.
 fn failed_in_rollout(target: &Target<'_>, slot: &Slot<'_>) -> Option<UnixTime> {
-    let starts_old_version = slot.successor.or(slot.current).is_some_and(|task| {
-        task.spec_version != target.service.spec_version && (task.is_prepared() || !task.is_ready())
-    });
+    let newest = slot.successor.or(slot.current);
+    let starts_old_version = newest.is_some_and(|task| target.is_outdated(task) && !task.is_ready());
     if Rollout::of(target.service) == Rollout::Done || starts_old_version {
         return None;
     }
@@ -258,8 +265,7 @@ fn failed_in_rollout(target: &Target<'_>, slot: &Slot<'_>) -> Option<UnixTime> {
 
 /// If a task of the slot has failed in the current rollout: its newest task with that specification, and the time.
 pub(super) fn failure<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Option<(&'a Task, UnixTime)> {
-    let is_new = |task: &&Task| task.spec_version == target.service.spec_version && !target.is_outdated(task);
-    let attempts = || slot.tasks.iter().copied().filter(is_new);
+    let attempts = || slot.tasks.iter().copied().filter(|task| !target.is_outdated(task));
     // A restart of the old version between two attempts interrupts their history.
     let failed_at = attempts().filter_map(|task| restart::failed_at(target.service, task)).min()?;
     Some((attempts().next_back()?, failed_at))

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use skep_domain::crash_loop::{self, run_time};
-use skep_domain::defaults;
+use skep_domain::{defaults, rollout};
 use skep_proto::time::{UnixTime, duration_ns};
 use skep_proto::v1::{HealthState, RestartCondition, RestartHistory, RestartPolicy, Service, Task, TaskState};
 
@@ -80,19 +80,29 @@ pub(crate) fn history(service: &Service, last: &Task, spec_version: u64, now: Un
     })
 }
 
-/// When a task, or the first of those that it restarts, failed in the current rollout.
+/// When a task, or the first of those that it restarts, failed in the current rollout. Means nothing for a task that is
+/// outdated.
 pub(crate) fn failed_at(service: &Service, task: &Task) -> Option<UnixTime> {
-    let status = service.update_status.as_ref().filter(|_| task.spec_version == service.spec_version)?;
-    // No other task will show whether the specification works.
-    let is_lost_for_good = task.health() == HealthState::Stopped && is_final(service, task);
-    let own = if task.health().is_failure() && task.occupies_node() {
-        // A task that does not answer fails each rollout that finds it so.
-        Some(task.health_since().max(status.started_at()))
-    } else {
-        (task.health().is_failure() || is_lost_for_good).then(|| task.health_since())
-    };
+    let started_at = service.update_status.as_ref()?.started_at();
     let earlier = Some(task.history().failed_at()).filter(|at| *at != UnixTime::EPOCH);
-    earlier.into_iter().chain(own).find(|at| *at >= status.started_at())
+    let looping = (task.history().failures >= crash_loop::FAILURES).then(|| task.meta().created_at());
+    let own = match task.health() {
+        // A task that does not answer fails each rollout that finds it so.
+        health if health.is_failure() && task.occupies_node() => Some(task.health_since().max(started_at)),
+        _ => fails_rollout(service, task).then(|| task.health_since()),
+    };
+    [earlier, looping, own].into_iter().flatten().find(|at| *at >= started_at)
+}
+
+/// Whether the health of a task counts against its specification.
+fn fails_rollout(service: &Service, task: &Task) -> bool {
+    match task.health() {
+        // No other task will show whether the specification works.
+        HealthState::Stopped => is_final(service, task),
+        // As in Docker, the delay of an update extends its monitoring period.
+        HealthState::FailedLate => task.health_since() < task.serving_since() + rollout::config(service).delay(),
+        health => health.is_failure(),
+    }
 }
 
 /// Whether a task has ended by itself, and the restart policy allows no other one in its slot.

@@ -12,7 +12,8 @@
 //! | `Running` | otherwise | `Done` |
 //!
 //! `max_failure_ratio` says how many failed slots are too many, and `failure_action` what follows; with `continue`, no
-//! number is. A rollback is a rollout that begins in `Running`. Only a user ends `Paused`.
+//! number is. A rollback is a rollout that begins in `Running`. Only a user ends `Paused`: the rollout is then
+//! `Running` with a new start time, so that earlier failures no longer count.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ use skep_domain::services::slots::{Slot, SlotState, Slots};
 use skep_domain::services::target::Target;
 use skep_domain::tags::attempts;
 use skep_domain::verification::{self, IMAGE_TIMEOUT};
-use skep_domain::{defaults, volumes};
+use skep_domain::{crash_loop, defaults, volumes};
 use skep_proto::formats;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, HealthState, ReplacementCause, Service, Task};
@@ -46,7 +47,7 @@ enum SlotOutcome {
     OldTaskStopping(UnixTime),
     /// It has had a verified task with the new specification, or needs none.
     Updated,
-    /// A new task has failed.
+    /// A new task has [failed](super::restart::failed_at).
     Failed,
     /// Its new task has no node, or one that is down or does not report.
     Blocked,
@@ -55,6 +56,9 @@ enum SlotOutcome {
 /// The service with the next state of its rollout. `None`: the state stays.
 pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> Option<Service> {
     let (state, now) = (Rollout::of(target.service), draft.now);
+    if rollout::awaits_start(target.service) {
+        return Some(enter(target, Rollout::Running, "", now));
+    }
     if state.is_active()
         && let Some(task) = intolerable_failure(target, slots)
     {
@@ -198,8 +202,9 @@ fn intolerable_failure<'a>(target: &Target<'_>, slots: &Slots<'a>) -> Option<&'a
 /// The task that explains why a slot has failed in this rollout. The cluster may have removed the one that failed.
 fn failed_task<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
     let (newest, _) = failure(target, slot)?;
-    let has_failed = |task: &&Task| task.spec_version == newest.spec_version && task.health().is_failure();
-    slot.tasks.iter().copied().rfind(has_failed).or(Some(newest))
+    let has_failed = |task: &&Task| task.health().is_failure() || crash_loop::is_failure(task);
+    let mut attempts = slot.tasks.iter().copied().filter(|task| task.spec_version == newest.spec_version);
+    attempts.rfind(has_failed).or(Some(newest))
 }
 
 /// The service, rolled back or paused because of this task.

@@ -164,7 +164,9 @@ fn create_successor<'a>(
     let policy = target.service.spec().task().restart();
     let mut new = successor(target, old, intent);
     if intent.cause != ReplacementCause::Update {
-        let failed_attempt = slot.tasks.last().filter(|task| task.has_ended_by_itself());
+        // A failed attempt of an update says nothing about this successor.
+        let is_alike = |task: &Task| task.replaces().cause() != ReplacementCause::Update;
+        let failed_attempt = slot.tasks.last().filter(|task| task.has_ended_by_itself() && is_alike(task));
         new.not_before = failed_attempt.map(|failed| now + restart::delay_with_back_off(policy, failed));
     } else if let Some((failed, _)) = failure(target, slot) {
         // The slot has had its turn, and the rollout tolerates the failure.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_common::labels::Failover;
 use skep_domain::facts::{Taint, taint};
-use skep_domain::nodes::{is_unreachable, node_state};
+use skep_domain::nodes::{is_unreachable, state_since};
 use skep_domain::rollout::Rollout;
 use skep_domain::volumes::eligibility::{Ineligible, require_eligible};
 use skep_domain::volumes::group::VolumeGroup;
@@ -15,7 +15,7 @@ use skep_domain::volumes::pair::{Pair, failover_of, is_reachable, unsupported_re
 use skep_domain::volumes::{self, Consumer, Mounters};
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Availability, MovePhase, Node, NodeState, Standby, Volume, VolumeFacts, VolumeMove, VolumeState};
+use skep_proto::v1::{Availability, MovePhase, Node, Standby, Volume, VolumeFacts, VolumeMove, VolumeState};
 use skep_state::State;
 
 use crate::moves;
@@ -210,7 +210,7 @@ impl<'a> StandbyGroup<'a> {
                 (true, true) => return None,
                 (true, false) => (UnixTime::from_ns(pair.standby.chosen_ns) + COPY_BACKOFF)
                     .max(pair.content_at().unwrap_or_default() + MAX_ABSENCE),
-                (false, _) => absent_since(state, &node) + MAX_ABSENCE,
+                (false, _) => state_since(&node) + MAX_ABSENCE,
             };
             if due > now {
                 return Some(StandbyStep::Wait(Some(due)));
@@ -243,9 +243,11 @@ impl<'a> StandbyGroup<'a> {
     fn fail_over(&self, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
         let pair = self.pair().filter(|pair| pair.is_fenced() && pair.is_recent(now))?;
         let node = pair.node().filter(|node| is_reachable(node) && self.suits(node))?;
-        let lost_at = match pair.primary().is_none_or(|primary| is_unreachable(&primary)) {
-            true => now,
-            false => pair.silent_since()? + MAX_ABSENCE,
+        let lost_at = match pair.primary().filter(|primary| !is_unreachable(primary)) {
+            None => now,
+            Some(_) if pair.silent_since().is_none() => return None,
+            // Not from the time in the standby's report: its clock may differ by a minute.
+            Some(primary) => state_since(&primary) + MAX_ABSENCE,
         };
         let due = lost_at.max(self.last_failure().unwrap_or_default() + FAILOVER_BACKOFF);
         if due > now {
@@ -256,11 +258,4 @@ impl<'a> StandbyGroup<'a> {
         let record = VolumeMove { is_failover: true, ..moves::new_record(&new_id(), &node, now) };
         Some(StandbyStep::Move(Box::new(pair.promotion(record))))
     }
-}
-
-/// Since when a node has sent no heartbeats. One whose host is reachable was disconnected before it became down.
-fn absent_since(state: &State, node: &Node) -> UnixTime {
-    let was_disconnected = node_state(node) == NodeState::Down && !is_unreachable(node);
-    let cluster = state.cluster().filter(|_| was_disconnected);
-    node.meta().updated_at() - cluster.map_or(Duration::ZERO, |cluster| cluster.spec().disconnected_timeout())
 }
