@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use skep_domain::defaults;
 use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::slots::is_live;
 use skep_proto::time::UnixTime;
@@ -23,8 +24,10 @@ pub(super) fn is_due<'a>(service: &Service, tasks: impl Iterator<Item = &'a Task
     if Rollout::of(service) != Rollout::Running {
         return false;
     }
+    // The command waits for the period of updates, also during a rollback.
+    let monitor = rollout::config(service).monitor().min(defaults::update(service.spec().update.as_ref()).monitor());
     converged_at(service, tasks).is_some_and(|converged_at| {
-        let due_at = converged_at + rollout::config(service).monitor() - LEAD_TIME;
+        let due_at = converged_at + monitor - LEAD_TIME;
         (due_at..due_at + MAX_WAIT).contains(&now)
     })
 }
