@@ -13,8 +13,8 @@ pub fn shrink(script: &str, violation: Violation) -> String {
     let mut lines: Vec<String> = script.lines().map(String::from).collect();
     loop {
         let before = lines.clone();
-        // From the end, because later lines depend on earlier ones.
-        for at in (0..lines.len()).rev() {
+        // From the end, because later lines depend on earlier ones. The first one stays: without nodes, all fails.
+        for at in (1..lines.len()).rev() {
             lines = Some(replaced(&lines, at, None)).filter(fails).unwrap_or(lines);
         }
         for at in 0..lines.len() {

@@ -8,7 +8,7 @@ use skep_domain::rollout::Rollout;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskState, UpdateOrder};
 
-use super::history::{Disturbances, REACTION_TIME, machine_fault};
+use super::history::{Disturbances, REACTION_TIME, deregistration_time, machine_fault, slot_fault};
 use super::view::{has_host_port, has_limits, is_withdrawn, parallelism, tolerates_failures, update_config};
 use super::{CheckResults, ClusterView, Exemption, Mark, Violation, removals};
 use crate::managers::Commit;
@@ -57,7 +57,8 @@ enum GapEnd {
 impl Availability {
     pub(super) fn note_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
         if let ScriptStep::Restore = step {
-            self.withdrawn.extend(0..view.world.processes.len());
+            let is_unknown = |process: &TaskProcess| !view.is_in_service(process);
+            self.withdrawn = view.world.processes.iter().positions(is_unknown).collect();
             self.casualties.clear();
         }
     }
@@ -77,7 +78,7 @@ impl Availability {
                 && is_voluntary(process, service, history, view.now)
             {
                 let was_changed = commit.proposed_at <= UnixTime::from_ns(service.revision_ns);
-                let exemption = machine_fault(service, view.now - REACTION_TIME, view)
+                let exemption = slot_fault(process, view.now - REACTION_TIME, view)
                     .or(was_changed.then_some(Exemption::Request))
                     .or_else(|| history.node_update(service, commit.proposed_at, view))
                     .or_else(|| history.outage(process, view.now - REACTION_TIME));
@@ -85,6 +86,7 @@ impl Availability {
                     let stop = Stop { pid, process, service, exemption };
                     self.gaps.extend(stop.check(history, view, findings));
                 } else {
+                    let exemption = exemption.or_else(|| machine_fault(service, view.now - REACTION_TIME, view));
                     removals::check_scale_down(process, service, exemption, view, findings);
                 }
             }
@@ -112,7 +114,12 @@ impl Availability {
             .collect_vec();
         findings.mark_if(slots.len() > 1, Mark::ParallelStops);
         let budget = parallelism(&update_config(service));
-        findings.check(Violation::OverBudget).require(slots.len() <= budget, slots.iter().format(", "));
+        // The managers do not wait for a new task on a machine that is lost.
+        let fault = slots.iter().find_map(|other| slot_fault(other, view.now - REACTION_TIME, view));
+        findings
+            .check(Violation::OverBudget)
+            .exempt_for(fault)
+            .require(slots.len() <= budget, slots.iter().format(", "));
     }
 
     /// A broken version is never verified, so it gets no further than the slots that try it first.
@@ -124,6 +131,10 @@ impl Availability {
         view: ClusterView<'_>,
         findings: &mut CheckResults,
     ) {
+        // A node without managers restarts its tasks, also those that the managers have given up before.
+        if !view.is_in_service(new) {
+            self.withdrawn.insert(earlier.len());
+        }
         let Some(service) = view.service_of(new).filter(|service| new.workload.is_broken() && !service.is_job()) else {
             return;
         };
@@ -207,7 +218,7 @@ impl Gap {
     fn check_successor(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) -> bool {
         let stopped = &view.world.processes[self.pid];
         let end = self.end(history, view);
-        let is_overdue = view.now.since(self.since) > MAX_GAP + view.world.routers.drain_time() + history.slack();
+        let is_overdue = view.now.since(self.since) > MAX_GAP + deregistration_time(self.since, view) + history.slack();
         if self.needs_successor && (end.is_some() || is_overdue) {
             self.needs_successor = false;
             let has_successor = view.world.running().any(|other| other.slot() == stopped.slot());
@@ -236,7 +247,7 @@ impl Gap {
             .then_some(Exemption::Request)
             .or(has_data_fault.then_some(Exemption::DataFault))
             .or_else(|| history.restore(self.since))
-            .or_else(|| machine_fault(service, self.since, view))
+            .or_else(|| slot_fault(stopped, self.since, view))
             .or_else(|| history.node_update(service, self.since, view))
             .or_else(|| history.outage(stopped, self.since))
             .map(GapEnd::Exempted)

@@ -23,10 +23,7 @@ pub(super) fn check(history: &Disturbances, view: ClusterView<'_>, findings: &mu
         conditions.iter().filter(|condition| condition.subject().name == name).map(Condition::kind).collect()
     };
     for machine in view.world.machines.values().filter(|machine| machine.last_event < since) {
-        // The managers count the silence of a daemon that hangs from the last change of its node.
-        let is_delayed = machine.is_paused() && history.was_node_updated(&machine.name, since);
-        let exemption = history.election(since).or(is_delayed.then_some(Exemption::NodeUpdate));
-        let comparison = Comparison { exemption, findings };
+        let comparison = Comparison { exemption: history.election(since), findings };
         check_machine(machine, &kinds_of(&machine.name), comparison);
     }
     for service in view.services().filter(|service| !service.is_job() && is_steady(service, since, view)) {
@@ -112,7 +109,8 @@ fn check_service(
     let finished = newest.filter(has_finished);
     if serving + finished.count() < wanted {
         // Without clients, only the comparison with the former version could have shown errors.
-        comparison.exemption = comparison.exemption.or_else(|| history.masked_errors(service, view));
+        let masked = history.masked_errors(service, view).filter(|_| !has_clients(view));
+        comparison.exemption = comparison.exemption.or(masked);
         comparison.require_shown(!kinds.is_empty(), format_args!("{serving} of {wanted} tasks of {name} serve"));
     }
 }
@@ -123,11 +121,8 @@ fn check_requests(service: &Service, is_shown: bool, view: ClusterView<'_>, comp
         .targets_of(&service.id, &view.world.processes)
         .map(|(process, _)| routers.failing_for(process, view.now).is_some())
         .collect();
-    let is_visited = routers.entry.as_ref().is_none_or(|entry| {
-        view.world.machines.get(entry).is_some_and(|machine| is_fault_free(machine, view.now - LASTING))
-    });
     if failing.contains(&true) {
-        if is_visited && !failing.contains(&false) {
+        if has_clients(view) && !failing.contains(&false) {
             comparison.require_shown(is_shown, format_args!("all requests of {name} fail"));
         }
     } else if view.world.processes_of(service).any(|process| process.runs() && process.workload.has_port()) {
@@ -138,4 +133,11 @@ fn check_requests(service: &Service, is_shown: bool, view: ClusterView<'_>, comp
             Comparison { exemption: comparison.exemption.or(exemption), findings: comparison.findings };
         comparison.require_absent(is_shown, format_args!("no request of {name} fails"));
     }
+}
+
+/// Whether requests arrive at a router that can report them.
+fn has_clients(view: ClusterView<'_>) -> bool {
+    view.world.routers.entry.as_ref().is_none_or(|entry| {
+        view.world.machines.get(entry).is_some_and(|machine| is_fault_free(machine, view.now - LASTING))
+    })
 }

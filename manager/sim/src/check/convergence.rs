@@ -69,7 +69,7 @@ pub(super) fn check(history: &Disturbances, view: ClusterView<'_>, findings: &mu
     for volume in view.state.volumes() {
         findings
             .check(Violation::Endless)
-            .exempt_if(history.has_data_fault(volume.name(), UnixTime::EPOCH), Exemption::DataFault)
+            .exempt_if(history.has_data_fault(volume.name(), view.now), Exemption::DataFault)
             .require(volume.moving.is_none(), format_args!("the move of {}", volume.id));
     }
     for service in view.state.services() {
@@ -88,12 +88,13 @@ pub(super) fn check(history: &Disturbances, view: ClusterView<'_>, findings: &mu
     view.services().for_each(|service| check_changes(service, history, view, findings));
     for service in view.services().filter(|service| should_work(service)) {
         let exemption = obstacle(service, history, view);
-        let is_paused =
-            matches!(service.update_status().state().for_clients(), UpdateState::Paused | UpdateState::RollbackPaused);
+        let state = service.update_status().state();
+        let is_paused = matches!(state.for_clients(), UpdateState::Paused | UpdateState::RollbackPaused);
+        let is_blocked = matches!(state, UpdateState::Blocked | UpdateState::RollbackBlocked);
         let began = service.update_status().started_at().min(UnixTime::from_ns(service.spec_ns));
         findings
             .check(Violation::NeedlessPause)
-            .exempt_for(exemption)
+            .exempt_for(exemption.filter(|reason| is_blocked || *reason != Exemption::NoRoom))
             .exempt_for(cause_of_failure(service, began, history, view))
             .require(!is_paused, service.name());
         if !is_paused {
@@ -133,7 +134,7 @@ fn obstacle(service: &Service, history: &Disturbances, view: ClusterView<'_>) ->
     (!has_node || !has_address)
         .then_some(Exemption::NoRoom)
         .or(may_stay_down.then_some(Exemption::Policy))
-        .or_else(|| history.data_fault(service, view))
+        .or_else(|| history.data_fault(service, view.now, view))
 }
 
 /// The nodes on which a service with a volume may have to run.
@@ -194,7 +195,6 @@ fn check_service(service: &Service, exemption: Option<Exemption>, view: ClusterV
         let running = view.world.processes_of(service).filter(|process| process.runs()).count();
         findings
             .check(Violation::SurplusTasks)
-            .exempt_for(exemption)
             .require(running <= wanted, format_args!("{name} has {running} of {wanted} tasks"));
     }
 }
@@ -206,7 +206,7 @@ fn check_changes(service: &Service, history: &Disturbances, view: ClusterView<'_
     if service.yields_to.is_empty() {
         findings
             .check(Violation::Endless)
-            .exempt_for(history.data_fault(service, view))
+            .exempt_for(history.data_fault(service, view.now, view))
             .require(!is_updating && !service.rebalancing, format_args!("the replacement of the tasks of {name}"));
     } else {
         let volume = volume_of(service.spec().task());

@@ -64,11 +64,14 @@ struct Counts {
     /// The evaluations that have passed or were violated.
     evaluated: u64,
     exempted: BTreeMap<Exemption, u64>,
+    /// The exempted evaluations that would have been violations. If there are none, the exemptions may be needless.
+    excused: u64,
 }
 
 impl Coverage {
-    pub(super) fn count(&mut self, check: Violation, exemption: Option<Exemption>) {
+    pub(super) fn count(&mut self, check: Violation, exemption: Option<Exemption>, holds: bool) {
         let counts = self.checks.entry(check).or_default();
+        counts.excused += u64::from(exemption.is_some() && !holds);
         match exemption {
             None => counts.evaluated += 1,
             Some(reason) => *counts.exempted.entry(reason).or_default() += 1,
@@ -84,6 +87,7 @@ impl Coverage {
         for (check, added) in other.checks {
             let counts = self.checks.entry(check).or_default();
             counts.evaluated += added.evaluated;
+            counts.excused += added.excused;
             for (reason, count) in added.exempted {
                 *counts.exempted.entry(reason).or_default() += count;
             }
@@ -117,12 +121,13 @@ impl Coverage {
 impl fmt::Display for Coverage {
     /// Two tables. Their lines are comments of a script.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "# {:38} {:>10} {:>9}  REASONS", "CHECK", "EVALUATED", "EXEMPTED")?;
+        writeln!(f, "# {:38} {:>10} {:>9} {:>8}  REASONS", "CHECK", "EVALUATED", "EXEMPTED", "EXCUSED")?;
         let none = Counts::default();
         for check in Violation::VARIANTS {
             let counts = self.checks.get(check).unwrap_or(&none);
             let reasons = counts.exempted.iter().map(|(reason, count)| format!("{reason} {count}")).join(", ");
-            let line = format!("# {check:38} {:>10} {:>9}  {reasons}", counts.evaluated, counts.total_exempted());
+            let (evaluated, exempted, excused) = (counts.evaluated, counts.total_exempted(), counts.excused);
+            let line = format!("# {check:38} {evaluated:>10} {exempted:>9} {excused:>8}  {reasons}");
             writeln!(f, "{}", line.trim_end())?;
         }
         writeln!(f, "#\n# {:38} {:>10}", "MARK", "SEEDS")?;

@@ -70,15 +70,15 @@ impl Failovers {
             .exempt_if(has_changed(volume, view.now - history.slack(), view), Exemption::Request)
             .require(wish(volume, view) == Some(Wish::Auto), &volume.id);
         let Some(pair) = self.fenced.get(&volume.id) else { return };
-        let (primary, standby) = (&view.world.machines[&pair.primary], &view.world.machines[&pair.standby]);
+        let primary = &view.world.machines[&pair.primary];
         if !primary.is_unreachable && !primary.is_connected() {
             let had_other_faults = primary.last_event > pair.at + Duration::from_millis(1) || !pair.was_in_sync;
             let absence = view.now.since(pair.at);
             findings.mark(Mark::FailoverOfDaemon);
             findings
                 .check(Violation::NeedlessFailover)
-                .exempt_if(had_other_faults || standby.clock.is_wrong(), Exemption::MachineFault)
-                .exempt_if(history.has_data_fault(volume.name(), UnixTime::EPOCH), Exemption::DataFault)
+                .exempt_if(had_other_faults, Exemption::MachineFault)
+                .exempt_if(history.has_data_fault(volume.name(), pair.at), Exemption::DataFault)
                 .require(
                     absence + 2 * REACTION_TIME >= MAX_ABSENCE,
                     format_args!("the daemon of {} was away for {absence:.1?}", primary.name),
@@ -105,12 +105,10 @@ impl FencedPair {
         let (standby, since) = (&view.world.machines[&self.standby], self.at - REACTION_TIME);
         let is_ready = self.was_in_sync && view.is_usable(&self.standby, since) && standby.reaches_peers();
         let has_room = suits(standby, volume, view) && !users(volume, view).any(needs_room);
-        // The absence of a daemon is counted from a time on the standby's clock.
-        let is_mistimed = !view.world.machines[&self.primary].is_unreachable && standby.clock.is_wrong();
         findings
             .check(Violation::NoStandbyFailover)
-            .exempt_if(!is_ready || is_mistimed, Exemption::MachineFault)
-            .exempt_if(history.has_data_fault(volume.name(), UnixTime::EPOCH), Exemption::DataFault)
+            .exempt_if(!is_ready, Exemption::MachineFault)
+            .exempt_if(history.has_data_fault(volume.name(), since), Exemption::DataFault)
             .exempt_if(has_changed(volume, since, view), Exemption::Request)
             .exempt_if(history.was_node_updated(&self.standby, since), Exemption::NodeUpdate)
             .exempt_if(!has_room, Exemption::NoRoom)

@@ -68,7 +68,7 @@ impl Evaluation<'_> {
     /// Ends the evaluation. `details` describe the violation.
     pub(crate) fn require(self, holds: bool, details: impl Display) {
         let Self { findings, check, exemption } = self;
-        findings.coverage.count(check, exemption);
+        findings.coverage.count(check, exemption, holds);
         if exemption.is_none() && !holds && findings.violations.insert(check) {
             findings.messages.push(format!("VIOLATION {check}: {details}"));
         }

@@ -22,7 +22,7 @@ pub(super) struct FloatingCheck {
     last_obstacle: UnixTime,
     /// The version of the list at the last event.
     version: u64,
-    /// When a restore last brought an earlier list back.
+    /// When a restore brought an earlier list back, unless all machines have got that one since.
     list_went_back: Option<UnixTime>,
     checked_takeovers: usize,
 }
@@ -44,24 +44,16 @@ impl FloatingCheck {
         if list.version < std::mem::replace(&mut self.version, list.version) {
             self.list_went_back = Some(view.now);
         }
+        self.list_went_back = self.list_went_back.filter(|restored| may_have_rival_lists(*restored, view));
         let takeovers = &view.world.takeovers;
         for takeover in &takeovers[std::mem::replace(&mut self.checked_takeovers, takeovers.len())..] {
             findings.mark_if(takeover.node != takeovers[0].node, Mark::FloatingIpMoved);
             findings
                 .check(Violation::TwoHolders)
-                .exempt_if(self.may_have_rival_lists(view), Exemption::Restore)
+                .exempt_if(self.list_went_back.is_some(), Exemption::Restore)
                 .require(takeover.rivals.is_empty(), format_args!("{} and {:?}", takeover.node, takeover.rivals));
         }
         self.check_holder(&list, view, findings);
-    }
-
-    /// The voters of a restored list need not share a node with the last ones, until all have got the restored one.
-    fn may_have_rival_lists(&self, view: ClusterView<'_>) -> bool {
-        let Some(restored) = self.list_went_back else { return false };
-        let since = view.now - TAKEOVER_TIME;
-        let is_informed =
-            |machine: &NodeMachine| machine.connected_since.is_some_and(|at| at < since) && machine.slow_until < since;
-        restored >= since || !view.world.machines.values().all(is_informed)
     }
 
     fn check_holder(&mut self, list: &FloatingIp, view: ClusterView<'_>, findings: &mut CheckResults) {
@@ -83,4 +75,12 @@ impl FloatingCheck {
                 .require(was_held, format_args!("for {TAKEOVER_TIME:?}"));
         }
     }
+}
+
+/// The voters of a restored list need not share a node with the last ones, until all have got the restored one.
+fn may_have_rival_lists(restored: UnixTime, view: ClusterView<'_>) -> bool {
+    let since = view.now - TAKEOVER_TIME;
+    let is_informed =
+        |machine: &NodeMachine| machine.connected_since.is_some_and(|at| at < since) && machine.slow_until < since;
+    restored >= since || !view.world.machines.values().all(is_informed)
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, Service, Task, Volume};
 
-use super::view::is_withdrawn;
+use super::view::{is_withdrawn, volume_of};
 use super::{ClusterView, Exemption};
 use crate::script::{Behaviour, MachineEvent, ScriptStep};
-use crate::world::{MAX_NORMAL_LATENCY, NodeMachine, TaskProcess};
+use crate::world::{DRAIN_TIMEOUT, MAX_NORMAL_LATENCY, NodeMachine, SlotId, TaskProcess};
 
 /// For so long after a fault, the managers may act on what was true before it.
 pub(super) const REACTION_TIME: Duration = Duration::from_secs(5);
@@ -21,6 +21,8 @@ const GIVE_UP_TIME: Duration = Duration::from_secs(10);
 const MIN_SLACK: Duration = Duration::from_secs(2);
 /// The replacement of a task takes fewer commits than this, and fewer messages.
 const STEPS_PER_REPLACEMENT: u32 = 15;
+/// How long a stop waits for a balancer that does not answer, according to `docs/explanations/updates.md`.
+pub(super) const BALANCER_TIMEOUT: Duration = Duration::from_secs(5);
 const FOREVER: UnixTime = UnixTime::from_ns(i64::MAX);
 
 #[derive(Default)]
@@ -33,8 +35,11 @@ pub(super) struct Disturbances {
     full_disks: LastTimes,
     /// By the name of the volume.
     moves: LastTimes,
-    /// By the name of the volume: a copy was lost or set back, or the user chose among the copies.
-    data_faults: LastTimes,
+    /// By the name of the volume: a copy was lost or set back, or the user chose among the copies. Such a fault stays
+    /// open until the volume is in use again. That may need a decision of the user, which scripts need not make.
+    open_data_faults: LastTimes,
+    /// By the name of the volume: when its last fault was closed.
+    closed_data_faults: LastTimes,
     /// By the name of the volume: a disk with a copy returned to a snapshot.
     resets: LastTimes,
     /// By the id of the service.
@@ -60,7 +65,7 @@ impl Disturbances {
         match step {
             ScriptStep::Machine(event @ (MachineEvent::LoseVolumes | MachineEvent::Reset), node) => {
                 for name in volumes_on(node, view) {
-                    self.data_faults.note(name, now);
+                    self.open_data_faults.note(name, now);
                     if *event == MachineEvent::Reset {
                         self.resets.note(name, now);
                     }
@@ -69,7 +74,7 @@ impl Disturbances {
             ScriptStep::Restore => {
                 (self.restored, self.elected) = (now, now);
                 for name in view.world.machines.keys().flat_map(|node| volumes_on(node, view)) {
-                    self.data_faults.note(name, now);
+                    self.open_data_faults.note(name, now);
                 }
             }
             ScriptStep::Outage(true) => {
@@ -109,8 +114,11 @@ impl Disturbances {
         for volume in view.state.moving_volumes() {
             self.moves.note(volume.name(), view.now);
             if volume.moving.as_ref().is_some_and(|record| record.adopt && !record.is_failover) {
-                self.data_faults.note(volume.name(), view.now);
+                self.open_data_faults.note(volume.name(), view.now);
             }
+        }
+        for (name, _) in self.open_data_faults.0.extract_if(.., |name, at| is_in_use_again(name, *at, view)) {
+            self.closed_data_faults.note(&name, view.now);
         }
         for service in view.services().filter(|service| service.rebalancing) {
             self.rebalancings.note(&service.id, view.now);
@@ -124,8 +132,12 @@ impl Disturbances {
 
     /// Anything that has made the managers replace tasks of a service, besides its specification and its programs.
     pub(super) fn disturbance(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
+        machine_fault(service, since, view).or_else(|| self.operation(service, since, view))
+    }
+
+    /// The disturbances that the user has caused.
+    pub(super) fn operation(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
         self.restore(since)
-            .or_else(|| machine_fault(service, since, view))
             .or_else(|| self.node_update(service, since, view))
             .or_else(|| self.volume_move(service, since, view))
             .or_else(|| self.rebalancing(service, since))
@@ -138,7 +150,7 @@ impl Disturbances {
     /// Anything that can have made a task of a service fail before it had a process.
     pub(super) fn start_failure(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
         let was_full = self.full_disks.since(since).any(|node| uses_node(service, node, since, view));
-        was_full.then_some(Exemption::FullDisk).or_else(|| self.data_fault(service, view))
+        was_full.then_some(Exemption::FullDisk).or_else(|| self.data_fault(service, since, view))
     }
 
     pub(super) fn node_update(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
@@ -166,13 +178,13 @@ impl Disturbances {
         self.moves.since(since).any(|name| view.mounts(service, name)).then_some(Exemption::Move)
     }
 
-    /// Such a fault lasts until the user decides, which scripts need not do.
-    pub(super) fn data_fault(&self, service: &Service, view: ClusterView<'_>) -> Option<Exemption> {
-        self.data_faults.0.keys().any(|name| view.mounts(service, name)).then_some(Exemption::DataFault)
+    pub(super) fn data_fault(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
+        let mut names = self.open_data_faults.since(UnixTime::EPOCH).chain(self.closed_data_faults.since(since));
+        names.any(|name| view.mounts(service, name)).then_some(Exemption::DataFault)
     }
 
     pub(super) fn has_data_fault(&self, volume: &str, since: UnixTime) -> bool {
-        self.data_faults.is_since(volume, since)
+        self.open_data_faults.0.contains_key(volume) || self.closed_data_faults.is_since(volume, since)
     }
 
     pub(super) fn was_reset(&self, volume: &str, since: UnixTime) -> bool {
@@ -234,31 +246,84 @@ pub(super) fn is_under_control(machine: &NodeMachine, since: UnixTime) -> bool {
     machine.is_connected() && machine.last_own_event < since
 }
 
+/// How long balancers and routers may delay a stop signal that was due at this time, or later.
+pub(super) fn deregistration_time(since: UnixTime, view: ClusterView<'_>) -> Duration {
+    let drain_time = view.world.routers.drain_time();
+    if view.world.machines.values().all(|machine| is_under_control(machine, since)) {
+        return drain_time;
+    }
+    // A router that does not answer can't report the end of its requests.
+    BALANCER_TIMEOUT + if drain_time.is_zero() { drain_time } else { DRAIN_TIMEOUT }
+}
+
+/// Whether the managers have heard from all machines since a fault of a volume, and all of its services run with it.
+fn is_in_use_again(volume: &str, fault: UnixTime, view: ClusterView<'_>) -> bool {
+    let since = view.now - GIVE_UP_TIME;
+    let is_complete = |service: &Service| {
+        let running = view.world.processes_of(service).filter(|process| view.is_in_service(process));
+        running.filter(|process| process.started < since).count() >= view.wanted(service)
+    };
+    let uses_it = |process: &TaskProcess| {
+        process.workload.volume.as_deref() == Some(volume) && view.service_of(process).is_some()
+    };
+    fault < since
+        && view.world.machines.values().all(|machine| is_under_control(machine, since))
+        && view.state.moving_volumes().all(|record| record.name() != volume)
+        && view.world.running().any(uses_it)
+        && view.services().filter(|service| view.mounts(service, volume)).all(is_complete)
+}
+
 /// Whether a machine has had a fault while a service used it.
 pub(super) fn machine_fault(service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
-    // Only copies of volumes travel between nodes.
-    let needs_peers = !service.spec().task().container().mounts.is_empty();
-    let is_faulty = |machine: &&NodeMachine| match needs_peers {
-        true => !is_fault_free(machine, since),
-        false => !is_under_control(machine, since),
+    let mut faulty = faulty_nodes(service, since, view);
+    faulty.any(|node| uses_node(service, node, since, view)).then_some(Exemption::MachineFault)
+}
+
+/// Like [`machine_fault`], for only the slot of this process.
+pub(super) fn slot_fault(process: &TaskProcess, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
+    let service = view.service_of(process)?;
+    let is_used = |node: &str| {
+        node == process.node()
+            || has_had_task(service, |slot| slot == process.slot(), node, since, view)
+            || has_volume_on(service, node, view)
     };
-    let mut faulty = view.world.machines.values().filter(is_faulty);
-    faulty.any(|machine| uses_node(service, &machine.name, since, view)).then_some(Exemption::MachineFault)
+    faulty_nodes(service, since, view).any(is_used).then_some(Exemption::MachineFault)
+}
+
+/// The nodes that have had a fault which can affect a service.
+fn faulty_nodes<'a>(service: &Service, since: UnixTime, view: ClusterView<'a>) -> impl Iterator<Item = &'a str> {
+    // Only copies of volumes travel between nodes.
+    let is_healthy = if volume_of(service.spec().task()).is_some() { is_fault_free } else { is_under_control };
+    let faulty = view.world.machines.values().filter(move |machine| !is_healthy(machine, since));
+    faulty.map(|machine| machine.name.as_str())
 }
 
 /// Whether a node has had a task or a volume of a service since this moment.
 fn uses_node(service: &Service, node: &str, since: UnixTime, view: ClusterView<'_>) -> bool {
+    service.is_global() || has_had_task(service, |_| true, node, since, view) || has_volume_on(service, node, view)
+}
+
+fn has_had_task(
+    service: &Service,
+    is_included: impl Fn(SlotId<'_>) -> bool,
+    node: &str,
+    since: UnixTime,
+    view: ClusterView<'_>,
+) -> bool {
     let machine = &view.world.machines[node];
     let is_given_up = machine.is_unreachable && machine.last_event + GIVE_UP_TIME < since;
     let is_active = |task: &Task| {
         let is_over = task.observed().is_terminal() || (is_given_up && is_withdrawn(task));
         !is_over || task.meta().updated_at() >= since
     };
-    let has_ended_there = |process: &TaskProcess| process.node() == node && process.has_ended_after(since);
-    service.is_global()
-        || view.state.tasks_of_service(service.id()).any(|task| task.node_id == node && is_active(task))
-        || view.world.processes_of(service).any(has_ended_there)
-        || view.state.volumes().any(|volume| has_copy_on(volume, node) && view.mounts(service, volume.name()))
+    let mut tasks = view.state.tasks_of_service(service.id()).filter(|task| task.node_id == node);
+    let mut processes = view.world.processes_of(service).filter(|process| process.node() == node);
+    tasks.any(|task| is_included(SlotId::of(task)) && is_active(task))
+        || processes.any(|process| is_included(process.slot()) && process.has_ended_after(since))
+}
+
+fn has_volume_on(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
+    view.state.volumes().any(|volume| has_copy_on(volume, node) && view.mounts(service, volume.name()))
 }
 
 /// The names of the volumes of which a node may have a copy.

@@ -51,9 +51,10 @@ impl Jobs {
     ) {
         if new.workload.spec.one_off.is_some() {
             // Its command may have had an effect, whatever its end was.
-            let is_first = earlier.iter().all(|old| old.task().service_id != new.task().service_id);
-            let exemption = history.restore(UnixTime::EPOCH);
-            return findings.check(Violation::RepeatedJob).exempt_for(exemption).require(is_first, new);
+            let earlier_runs =
+                earlier.iter().filter(|old| old.task().service_id == new.task().service_id).collect_vec();
+            let exemption = history.restore(earlier_runs.first().map_or(view.now, |old| old.started));
+            return findings.check(Violation::RepeatedJob).exempt_for(exemption).require(earlier_runs.is_empty(), new);
         }
         if !new.task().job || view.service_of(new).is_none_or(is_scheduled) {
             return;
@@ -61,10 +62,7 @@ impl Jobs {
         let requested = self.requests.get(&new.workload.service).copied().unwrap_or_default();
         let is_repeated = |old: &TaskProcess| {
             let is_known = self.successes.contains(&old.task().id) || old.task().id == new.task().id;
-            is_known
-                && new.task().job
-                && old.workload.spec == new.workload.spec
-                && old.task().meta().created_at() >= requested
+            is_known && old.workload.spec == new.workload.spec && old.task().meta().created_at() >= requested
         };
         let mut successes = earlier.iter().filter(|old| old.has_ended_as(End::Succeeded) && old.slot() == new.slot());
         findings.check(Violation::RepeatedJob).require(!successes.any(is_repeated), new);

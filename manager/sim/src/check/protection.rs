@@ -76,16 +76,14 @@ impl SyncedPair {
                 && !history.was_node_updated(&machine.name, since)
         };
         let has_moved = volume.moving.iter().chain(&volume.last_move).any(|record| record.checked_at() >= since);
+        let may_be_unsuitable = !suits(former, volume, view) || history.was_node_updated(&former.name, since);
         let was_full = former.disk.is_full || history.was_disk_full(&former.name, since);
         findings
             .check(Violation::StandbyReplacement)
             .exempt_if(!is_fault_free(primary, since) || former.clock.is_wrong(), Exemption::MachineFault)
-            .exempt_if(history.has_data_fault(volume.name(), UnixTime::EPOCH), Exemption::DataFault)
+            .exempt_if(history.has_data_fault(volume.name(), since), Exemption::DataFault)
             .exempt_if(has_changed(volume, since, view), Exemption::Request)
-            .exempt_if(
-                !suits(former, volume, view) || history.was_node_updated(&former.name, since),
-                Exemption::NodeUpdate,
-            )
+            .exempt_if(is_replaced && may_be_unsuitable, Exemption::NodeUpdate)
             .exempt_if(was_full, Exemption::FullDisk)
             .exempt_if(has_moved, Exemption::Move)
             .exempt_if(!is_replaced && !view.world.machines.values().any(is_candidate), Exemption::NoRoom)
@@ -111,7 +109,7 @@ pub(super) fn check_settled(history: &Disturbances, view: ClusterView<'_>, findi
         // A fence would stop the primary whenever the managers lose their quorum.
         let may_fence = standby.is_none_or(|standby| keeps_quorum([&volume.node_id, &standby.node_id], view));
         let possible = asked.map(|wish| if may_fence { wish } else { Wish::Manual });
-        let data_fault = history.has_data_fault(volume.name(), UnixTime::EPOCH).then_some(Exemption::DataFault);
+        let data_fault = history.has_data_fault(volume.name(), view.now - MAX_ABSENCE).then_some(Exemption::DataFault);
         let obstacle = data_fault.or_else(|| obstacle(volume, view));
         findings.check(Violation::Unprotected).exempt_for(obstacle).require(actual == possible, &volume.id);
 
@@ -140,11 +138,13 @@ fn obstacle(volume: &Volume, view: ClusterView<'_>) -> Option<Exemption> {
     let all_run = users(volume, view).all(|service| view.world.processes_of(service).any(TaskProcess::runs));
     // The next attempt to convert the volume waits for longer than a script.
     let has_failed_move = volume.last_move.as_ref().is_some_and(|record| record.phase() != MovePhase::Done);
-    (!has_nodes || !all_run).then_some(Exemption::NoRoom).or(has_failed_move.then_some(Exemption::Move)).or((!users(
-        volume, view,
-    )
-    .all(is_simple))
-    .then_some(Exemption::Rollout))
+    if !has_nodes || !all_run {
+        Some(Exemption::NoRoom)
+    } else if has_failed_move {
+        Some(Exemption::Move)
+    } else {
+        (!users(volume, view).all(is_simple)).then_some(Exemption::Rollout)
+    }
 }
 
 fn is_candidate(machine: &NodeMachine, volume: &Volume, view: ClusterView<'_>) -> bool {

@@ -6,18 +6,19 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use skep_domain::rollout::Rollout;
-use skep_proto::time::UnixTime;
+use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{PublishMode, Service, Task, TaskState, UpdateOrder};
 
 use super::history::{Disturbances, REACTION_TIME, machine_fault};
 use super::view::{has_healthy_program, has_host_port, has_limits, is_withdrawn, update_config, volume_of};
 use super::{CheckResults, ClusterView, Exemption, Violation};
 use crate::managers::INGRESS;
-use crate::world::{End, TaskProcess};
+use crate::world::TaskProcess;
 
 /// The most that one replacement takes besides its download, its probe and open requests: a stop that waits for a
 /// silent balancer, and a slow start.
 const REPLACEMENT_TIME: Duration = Duration::from_secs(15);
+const MAX_BACK_OFF: Duration = Duration::from_secs(30);
 
 /// Checks the stop of a working process whose slot is still needed, and that is neither evicted nor moved.
 pub(super) fn check_replacement(
@@ -40,7 +41,7 @@ pub(super) fn check_replacement(
         .exempt_if(was_evicted, Exemption::NodeUpdate)
         .exempt_if(!has_reason && may_lack_data, Exemption::Request)
         .exempt_for(history.restore(created))
-        .exempt_for(history.data_fault(service, view))
+        .exempt_for(history.data_fault(service, created, view))
         .require(has_reason, process);
 }
 
@@ -122,7 +123,9 @@ fn obstacle_of_drain(
     view: ClusterView<'_>,
 ) -> Option<Exemption> {
     // The slot of a failed task holds up the others for as long as its restart takes.
-    let has_failed = |process: &TaskProcess| process.end.is_some_and(|(_, end)| end != End::Stopped);
+    let restart_time = MAX_BACK_OFF.max(duration(service.spec().task().restart().delay_ns.unwrap_or_default()));
+    let failed_since = since - restart_time - history.slack();
+    let has_failed = |process: &TaskProcess| process.has_ended_unasked() && process.has_ended_after(failed_since);
     let is_changing = Rollout::of(service) != Rollout::Done || service.update_status().completed_ns > since.as_ns();
     let has_node = !has_limits(service) && view.allowed_nodes(service).any(|node| view.is_usable(node, since));
     machine_fault(service, since - REACTION_TIME, view)

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{RestartCondition, RestartPolicy, Service};
 
-use super::history::{Disturbances, REACTION_TIME};
+use super::history::{Disturbances, REACTION_TIME, slot_fault};
 use super::view::{is_scheduled, is_withdrawn};
 use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::world::{End, TaskProcess};
@@ -134,7 +135,8 @@ impl EndedProcess {
             .then_some(Exemption::Request)
             .or(has_to_leave.then_some(Exemption::NodeUpdate))
             .or(self.has_withdrawn_attempt.then_some(Exemption::Rollout))
-            .or_else(|| history.disturbance(service, since, view))
+            .or_else(|| slot_fault(old, since, view))
+            .or_else(|| history.operation(service, since, view))
             .or_else(|| history.start_failure(service, since, view))
     }
 }
@@ -142,7 +144,13 @@ impl EndedProcess {
 /// A process, and those before it whose restarts have led to it. The newest is first.
 fn series_until(pid: usize, view: ClusterView<'_>) -> Vec<&TaskProcess> {
     let last = &view.world.processes[pid];
-    let slot = view.world.processes[..=pid].iter().rev().filter(|process| process.slot() == last.slot());
+    let created_at = |process: &TaskProcess| process.task().meta().created_at();
+    // A node without managers may restart an old task while its successor runs elsewhere.
+    let slot = view.world.processes[..=pid]
+        .iter()
+        .filter(|process| process.slot() == last.slot() && created_at(process) <= created_at(last))
+        .sorted_by_key(|process| created_at(process))
+        .rev();
     slot.take_while(|process| process.task().spec_version == last.task().spec_version && has_ended_by_itself(process))
         .collect()
 }

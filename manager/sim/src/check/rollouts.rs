@@ -9,7 +9,7 @@
 //! | delay | a turn lasts for this time after its process serves or has failed |
 //! | monitor | no turn of a working process ends before some process has served for this time |
 //! | order | with stop-first, the old process has ended before the turn |
-//! | failure ratio | the failure action is taken exactly if a greater share of slots fails within the monitor time |
+//! | failure ratio | the failure action is taken exactly if more slots fail within monitor time or delay, or keep failing |
 //! | failure action | a pause begins no further turn, and a rollback returns to the former image |
 
 use std::collections::BTreeMap;
@@ -20,14 +20,14 @@ use skep_domain::rollout::Rollout;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Service, UpdateConfig, UpdateOrder};
 
-use super::history::{Disturbances, REACTION_TIME, is_under_control, machine_fault};
+use super::history::{Disturbances, REACTION_TIME, deregistration_time, is_under_control, machine_fault};
 use super::view::{image_of, is_rolling_back, parallelism, update_config};
 use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::script::Behaviour;
-use crate::world::{DRAIN_TIMEOUT, End, TaskProcess};
+use crate::world::{End, TaskProcess};
 
-/// How long a stop waits for the balancer of a machine that does not answer.
-const BALANCER_TIMEOUT: Duration = Duration::from_secs(5);
+/// So many failures in a row are a crash loop.
+const CRASH_LOOP: usize = 3;
 /// The readiness timeout, and the time for which a task may answer with errors where its predecessor does not.
 const ERRORS_TIME: Duration = Duration::from_secs(20);
 /// The readiness timeout, and the time for which a slow start may explain a closed port.
@@ -56,12 +56,10 @@ struct ImageChange {
     /// The processes with other images that were running at that time.
     old: Vec<usize>,
     /// Whether each slot had one working process with another image, and no further task.
-    was_steady: bool,
+    was_converged: bool,
     /// Whether a task has had no node or no address since then.
     has_lacked_room: bool,
     was_blocked: bool,
-    /// Whether the status of the service is about this change.
-    has_status: bool,
     stage: ChangeStage,
 }
 
@@ -156,7 +154,7 @@ impl Revision {
         if let Some(change) = &mut self.change {
             let is_by_policy = service.failed_revision == self.number;
             let outcome = if is_by_policy { ChangeResult::RolledBack } else { ChangeResult::Unfinished };
-            if is_by_policy && change.was_steady {
+            if is_by_policy && change.was_converged {
                 findings.check(Violation::FailureAction).exempt_for(history.restore(change.since)).require(
                     image_of(service) == change.former_image,
                     format_args!("{} does not return to {}", service.name(), change.former_image),
@@ -186,7 +184,7 @@ impl ImageChange {
         };
         let slots = view.wanted(service);
         let tasks = view.state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal());
-        let was_steady = old.len() == slots && tasks.count() == slots && old.iter().all(works);
+        let was_converged = old.len() == slots && tasks.count() == slots && old.iter().all(works);
         Self {
             service: service.clone(),
             since: view.now,
@@ -194,10 +192,9 @@ impl ImageChange {
             former_image,
             slots,
             old,
-            was_steady,
+            was_converged,
             has_lacked_room: false,
             was_blocked: false,
-            has_status: false,
             stage: ChangeStage::Active,
         }
     }
@@ -210,16 +207,13 @@ impl ImageChange {
         findings: &mut CheckResults,
     ) {
         self.has_lacked_room |= view.state.tasks_of_service(service.id()).any(|task| task.is_blocked());
-        let has_status = service.update_status().started_at() >= self.since - history.slack();
-        let had_status = std::mem::replace(&mut self.has_status, has_status);
-        match (has_status, Rollout::of(service)) {
-            // As in Docker, a request without a change removes the status.
-            (false, _) if had_status => self.conclude(ChangeResult::Unfinished, history, view, findings),
-            (false, _) => {}
-            (true, Rollout::Running) => findings.mark_if(self.was_blocked, Mark::RolloutResumed),
-            (true, Rollout::Blocked) => self.was_blocked = true,
-            (true, Rollout::Paused) => self.conclude(ChangeResult::Paused, history, view, findings),
-            (true, Rollout::Done) => self.conclude(ChangeResult::Completed, history, view, findings),
+        let has_begun = service.update_status().started_at() >= self.since - history.slack();
+        match Rollout::of(service) {
+            _ if !has_begun => {}
+            Rollout::Running => findings.mark_if(self.was_blocked, Mark::RolloutResumed),
+            Rollout::Blocked => self.was_blocked = true,
+            Rollout::Paused => self.conclude(ChangeResult::Paused, history, view, findings),
+            Rollout::Done => self.conclude(ChangeResult::Completed, history, view, findings),
         }
     }
 
@@ -262,7 +256,7 @@ impl<'a> Timeline<'a> {
     /// The process that the slot had before the change, unless it has ended by itself.
     fn old_process(&self, new: &TaskProcess) -> Option<&'a TaskProcess> {
         let old = self.change.old.iter().map(|pid| &self.view.world.processes[*pid]);
-        old.rev().find(|old| old.slot() == new.slot() && old.workload.program.is_healthy() && !has_failed(old))
+        old.rev().find(|old| old.slot() == new.slot() && old.workload.program.is_healthy() && !old.has_ended_unasked())
     }
 
     fn program(&self) -> Behaviour {
@@ -270,9 +264,9 @@ impl<'a> Timeline<'a> {
     }
 
     /// Whether starts and ends alone show if the version works, and no probe or request is needed for that.
-    fn is_plain(&self) -> bool {
-        use Behaviour::{CrashesEarly, CrashesLate, Exits, Good, Large, Slow};
-        matches!(self.program(), Good | Slow | Large | Exits | CrashesEarly | CrashesLate)
+    fn fails_only_by_exit(&self) -> bool {
+        use Behaviour::{CrashesEarly, CrashesLate, Exits, Good, Large, Lengthy, Slow};
+        matches!(self.program(), Good | Slow | Large | Lengthy | Exits | CrashesEarly | CrashesLate)
     }
 
     /// Why the times of the turns say nothing about the configuration.
@@ -310,7 +304,7 @@ impl<'a> Timeline<'a> {
                 .exempt_for(self.history.restore(*since))
                 .exempt_for(self.history.node_update(service, *since, self.view).filter(|_| service.is_global()))
                 .require(new.task().meta().created_at() <= *at, format_args!("{new} starts during a pause")),
-            ChangeStage::Active if self.is_plain() => {
+            ChangeStage::Active if self.fails_only_by_exit() => {
                 self.check_parallelism(new, findings);
                 let earlier_turns = self.turns().take_while(|first| !std::ptr::eq(*first, new)).count();
                 self.check_pace(format_args!("{new} starts"), earlier_turns, findings);
@@ -339,14 +333,10 @@ impl<'a> Timeline<'a> {
             let lasts =
                 |first: &&&TaskProcess| self.end_of_turn(first, delay, monitor).is_none_or(|end| end > new.started);
             let lasting = others.iter().filter(lasts).collect_vec();
-            findings
-                .check(check)
-                .exempt_for(self.disturbance())
-                .exempt_if(self.change.was_blocked && !delay.is_zero(), Exemption::NoRoom)
-                .require(
-                    lasting.len() < parallelism(config),
-                    format_args!("{new} starts during the turn of {}", lasting.iter().format(", ")),
-                );
+            findings.check(check).exempt_for(self.disturbance()).require(
+                lasting.len() < parallelism(config),
+                format_args!("{new} starts during the turn of {}", lasting.iter().format(", ")),
+            );
         }
     }
 
@@ -371,9 +361,9 @@ impl<'a> Timeline<'a> {
 
     /// Checks that the step after so many turns has not taken too long.
     fn check_pace(&self, step: impl std::fmt::Display, turns: usize, findings: &mut CheckResults) {
-        let ImageChange { service, since, was_steady, has_lacked_room, .. } = self.change;
-        let fails_at_most_once = self.is_plain() && self.program() != Behaviour::CrashesLate;
-        if !was_steady || !fails_at_most_once || !service.yields_to.is_empty() {
+        let ImageChange { service, since, was_converged, has_lacked_room, .. } = self.change;
+        let fails_at_most_once = self.fails_only_by_exit() && self.program() != Behaviour::CrashesLate;
+        if !was_converged || !fails_at_most_once || !service.yields_to.is_empty() {
             return;
         }
         let Some(deadline) = self.deadline(turns) else { return };
@@ -414,24 +404,26 @@ impl<'a> Timeline<'a> {
 
     /// How long the stop of an old process may take.
     fn stop_time(&self) -> Duration {
-        let world = self.view.world;
-        let programs = self.change.old.iter().map(|pid| world.processes[*pid].workload.program);
-        let all_answer =
-            world.machines.values().all(|machine| is_under_control(machine, self.change.since - REACTION_TIME));
-        let balancer_time = if all_answer { Duration::ZERO } else { BALANCER_TIMEOUT };
-        // A router that does not answer can't report the end of its requests.
-        let drain_time = world.routers.drain_time();
-        let router_time = if all_answer || drain_time.is_zero() { drain_time } else { DRAIN_TIMEOUT };
-        balancer_time + router_time + programs.map(Behaviour::reaction_time).max().unwrap_or_default()
+        let programs = self.change.old.iter().map(|pid| self.view.world.processes[*pid].workload.program);
+        let exit_time = programs.map(Behaviour::reaction_time).max().unwrap_or_default();
+        deregistration_time(self.change.since - REACTION_TIME, self.view) + exit_time
     }
 
-    /// When each slot first lost a new process that had served for less than this time. The earliest is first.
-    fn failures(&self, monitor: Duration) -> Vec<UnixTime> {
-        let early_ends = self.new.iter().filter(|process| has_failed(process)).filter_map(|process| {
-            let (end, _) = process.end?;
-            process.serves_from().is_none_or(|from| end < from + monitor).then_some((process.slot(), end))
+    /// When each slot first lost a new process within the monitor time or the delay, or began a crash loop. The earliest
+    /// is first. `margin` is added to both times.
+    fn failures(&self, margin: Duration) -> Vec<UnixTime> {
+        let config = &self.change.config;
+        let by_slot =
+            self.new.iter().filter(|process| process.has_ended_unasked()).into_group_map_by(|process| process.slot());
+        let first_failures = by_slot.into_values().filter_map(|failed| {
+            (1..).zip(failed).find_map(|(number, process)| {
+                let (end, how) = process.end?;
+                let period = if how == End::Crashed { config.monitor().max(config.delay()) } else { config.monitor() };
+                let is_early = process.serves_from().is_none_or(|from| end < from + period + margin);
+                (is_early || number == CRASH_LOOP).then_some(end)
+            })
         });
-        early_ends.unique_by(|(slot, _)| *slot).map(|(_, end)| end).sorted().collect()
+        first_failures.sorted().collect()
     }
 
     /// The time of the failure that has exceeded the ratio.
@@ -442,34 +434,30 @@ impl<'a> Timeline<'a> {
 
     /// Checks that the failure action was taken if too many slots failed, and only then.
     fn check_failures(&self, outcome: ChangeResult, findings: &mut CheckResults) {
-        let ImageChange { service, config, was_steady, was_blocked, .. } = self.change;
-        if !was_steady || !self.is_plain() {
+        let ImageChange { service, config, was_converged, .. } = self.change;
+        if !was_converged || !self.fails_only_by_exit() {
             return;
         }
         let (slack, is_enforced) = (self.history.slack(), config.failure_action() != FailureAction::Continue);
         let exemption = self.disturbance().or(self.late_verification());
-        let certain = self.failures(config.monitor());
+        let certain = self.failures(Duration::ZERO);
         if matches!(outcome, ChangeResult::Paused | ChangeResult::RolledBack) {
             // The verification waits for a heartbeat.
-            let possible = self.failures(config.monitor() + self.probe_time() + slack);
+            let possible = self.failures(self.probe_time() + slack);
             findings.check(Violation::FailureRatio).exempt_for(exemption).require(
                 is_enforced && self.exceeded_ratio_at(&possible).is_some(),
                 format_args!("{} is {outcome:?} after {} failures", service.name(), possible.len()),
             );
         }
         match self.exceeded_ratio_at(&certain).filter(|_| is_enforced) {
-            Some(at) => findings
-                .check(Violation::FailureRatio)
-                .exempt_for(exemption)
-                .exempt_if(*was_blocked && config.max_failure_ratio > 0.0, Exemption::NoRoom)
-                .require(
-                    outcome != ChangeResult::Completed && self.view.now <= at + slack,
-                    format_args!(
-                        "{} is {outcome:?} {:.1?} after too many failures",
-                        service.name(),
-                        self.view.now.since(at)
-                    ),
+            Some(at) => findings.check(Violation::FailureRatio).exempt_for(exemption).require(
+                outcome != ChangeResult::Completed && self.view.now <= at + slack,
+                format_args!(
+                    "{} is {outcome:?} {:.1?} after too many failures",
+                    service.name(),
+                    self.view.now.since(at)
                 ),
+            ),
             None if outcome == ChangeResult::Completed && !certain.is_empty() => {
                 findings.mark(if is_enforced { Mark::FailureWithinRatio } else { Mark::ContinuedAfterFailure });
             }
@@ -479,7 +467,7 @@ impl<'a> Timeline<'a> {
 
     /// Checks that a version which fails without an exit is noticed in time.
     fn check_detection(&self, outcome: ChangeResult, findings: &mut CheckResults) {
-        let ImageChange { service, config, since, was_steady, has_lacked_room, .. } = self.change;
+        let ImageChange { service, config, since, was_converged, has_lacked_room, .. } = self.change;
         let is_enforced = config.failure_action() != FailureAction::Continue && config.max_failure_ratio == 0.0;
         let first = self.new.first();
         let failed_by = match (self.program(), first) {
@@ -491,9 +479,9 @@ impl<'a> Timeline<'a> {
             (Behaviour::Closed, Some(first)) if is_enforced && first.workload.is_broken() => first.started + START_TIME,
             _ => return,
         };
-        if *was_steady && service.yields_to.is_empty() {
+        if *was_converged && service.yields_to.is_empty() {
             let old = self.change.old.iter().map(|pid| &self.view.world.processes[*pid]);
-            let has_lost_process = old.chain(self.new.iter().copied()).any(has_failed);
+            let has_lost_process = old.chain(self.new.iter().copied()).any(TaskProcess::has_ended_unasked);
             findings
                 .check(Violation::LateDetection)
                 .exempt_for(self.disturbance())
@@ -520,7 +508,9 @@ impl<'a> Timeline<'a> {
     fn check_completion(&self, findings: &mut CheckResults) {
         let ImageChange { service, config, since, .. } = self.change;
         let has_failed_in = |process: &TaskProcess| {
-            self.new.iter().any(|new| new.slot() == process.slot() && (has_failed(new) || !self.is_plain()))
+            self.new
+                .iter()
+                .any(|new| new.slot() == process.slot() && (new.has_ended_unasked() || !self.fails_only_by_exit()))
         };
         let mut serving = self
             .view
@@ -528,8 +518,13 @@ impl<'a> Timeline<'a> {
             .processes_of(service)
             .filter(|process| self.view.is_in_service(process))
             .filter(|process| !has_failed_in(process));
+        // A rollback does not monitor the slots that the update has never reached.
+        let is_restart = |process: &TaskProcess| {
+            self.view.state.task(process.task().id()).is_some_and(|task| task.restarts_verified_task())
+        };
         let unfinished = serving.find(|process| {
-            process.workload.image() != image_of(service) || !process.serves(self.view.now - config.monitor())
+            let is_monitored = process.serves(self.view.now - config.monitor()) || is_restart(process);
+            process.workload.image() != image_of(service) || !is_monitored
         });
         findings
             .check(Violation::EarlyCompletion)
@@ -538,8 +533,4 @@ impl<'a> Timeline<'a> {
             .exempt_for(self.history.restore(*since))
             .require(unfinished.is_none(), unfinished.iter().format(""));
     }
-}
-
-fn has_failed(process: &TaskProcess) -> bool {
-    process.end.is_some_and(|(_, end)| end != End::Stopped)
 }

@@ -123,8 +123,10 @@ fn disturbance(service: &Service, since: UnixTime, history: &Disturbances, view:
     };
     let has_changed = service.revision_ns >= since.as_ns() && service.revision_ns > service.meta().created_ns;
     let may_lack_node = has_limits(service) || view.allowed_nodes(service).all(|node| !view.is_usable(node, since));
+    let has_new_slot = service.is_global() && view.state.nodes().any(|node| node.meta().created_at() >= since);
     (has_changed || view.world.processes_of(service).any(is_former))
         .then_some(Exemption::Request)
+        .or(has_new_slot.then_some(Exemption::NodeUpdate))
         .or_else(|| history.disturbance(service, since, view))
         .or_else(|| history.start_failure(service, since, view))
         .or(view.world.processes_of(service).any(has_failed).then_some(Exemption::Kill))

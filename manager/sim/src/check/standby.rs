@@ -74,7 +74,10 @@ impl Standbys {
         let machines = &view.world.machines;
         let (former, standby) = (&machines[&record.source_node_id], &machines[&record.target_node_id]);
         let was_reset = self.was_reset(former, view.now) || self.was_reset(standby, view.now);
-        let Some(taken) = standby.disk.snapshot_time(&record.standby_id) else { return };
+        let Some(taken) = standby.disk.snapshot_time(&record.standby_id) else {
+            let check = findings.check(Violation::FalseLostWrites).exempt_if(was_reset, Exemption::MachineFault);
+            return check.require(false, format_args!("{} has no copy of {}", standby.name, volume.id));
+        };
         let ends = writers(former, volume, view).map(|process| process.end.map_or(view.now, |(at, _)| at));
         let last_write = ends.max().unwrap_or_default();
 
@@ -127,7 +130,8 @@ impl Standbys {
         });
         findings
             .check(Violation::NeedlessFence)
-            .require(!was_reachable || is_given_up || self.last_restore > since, process);
+            .exempt_if(self.last_restore > since, Exemption::Restore)
+            .require(!was_reachable || is_given_up, process);
     }
 
     /// Checks what has not changed for the time of a lease.
@@ -191,8 +195,7 @@ impl RealPair<'_> {
         if claim.is_current {
             require(self.is_current(), "have a current copy");
         }
-        // For a standby that has fallen silent, the managers only estimate this time. It can be too late.
-        if claim.content_ns != 0 && self.standby.is_connected() {
+        if claim.content_ns != 0 {
             let taken = self.standby.disk.snapshot_time(&self.record.id);
             require(Some(self.standby.clock.earliest(claim.content_ns)) <= taken, "have a later copy");
         }

@@ -2,20 +2,17 @@
 //! routers have completed its open requests.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::NodeState;
 
+use super::history::BALANCER_TIMEOUT;
 use super::view::is_withdrawn;
 use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::managers::{Commit, INGRESS};
 use crate::script::ScriptStep;
 use crate::world::{DRAIN_TIMEOUT, NodeMachine, TaskProcess};
-
-/// How long the leader waits for a node, according to `docs/explanations/updates.md`.
-const BALANCER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Stops {

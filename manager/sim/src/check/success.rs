@@ -76,7 +76,7 @@ pub(super) fn check_results(history: &Disturbances, view: ClusterView<'_>, findi
         let is_restarting = |task: &Arc<Task>| !task.observed().is_terminal() && task.not_before() > view.now;
         findings
             .check(Violation::WrongResult)
-            .exempt_for(history.data_fault(service, view))
+            .exempt_for(history.data_fault(service, view.now, view))
             .exempt_if(view.state.tasks_of_service(service.id()).any(is_restarting), Exemption::Policy)
             .require(is_right, format_args!("{serving} tasks of {} serve", service.name()));
     }
@@ -85,9 +85,7 @@ pub(super) fn check_results(history: &Disturbances, view: ClusterView<'_>, findi
 /// Why a version that does not work may count as a success.
 fn exemption(service: &Service, history: &Disturbances, view: ClusterView<'_>) -> Option<Exemption> {
     let is_faulty = |process: &TaskProcess| {
-        process.workload.is_broken()
-            || process.end.is_some_and(|(_, end)| end != End::Stopped)
-            || (process.runs() && !process.serves(view.now))
+        process.workload.is_broken() || process.has_ended_unasked() || (process.runs() && !process.serves(view.now))
     };
     let is_tolerated = tolerates_failures(service) && view.current_processes(service).any(is_faulty);
     let is_unverifiable = |process: &TaskProcess| history.outage(process, process.task().meta().created_at());

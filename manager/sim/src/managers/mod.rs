@@ -125,7 +125,8 @@ impl Managers {
     /// What the dispatcher reports when a node opens a session.
     pub(crate) fn registration(&self, name: &str, now: UnixTime) -> Option<NodeChange> {
         let (node, now) = (self.log.state.node(NodeId::new(name))?, self.log.wall(now));
-        let since_ns = if node.status().state() == NodeState::Ready { node.status().since_ns } else { now.as_ns() };
+        let was_ready = node.status().state() == NodeState::Ready && !node.status().host_reachable;
+        let since_ns = if was_ready { node.status().since_ns } else { now.as_ns() };
         Some(NodeChange {
             id: name.into(),
             description: node.description.clone(),

@@ -91,10 +91,6 @@ impl NodeMachine {
         self.paused_since.is_none() && self.peers.unwrap_or(!self.is_unreachable)
     }
 
-    pub(crate) fn is_paused(&self) -> bool {
-        self.daemon == Daemon::Paused
-    }
-
     pub(crate) fn is_slow(&self) -> bool {
         self.latency.max(self.peer_latency) > MAX_NORMAL_LATENCY
     }
@@ -144,7 +140,10 @@ impl NodeMachine {
             }
             MachineEvent::ShrinkDisk => self.disk.free_bytes = Some(1 << 20),
             MachineEvent::RemoveBtrfs => self.disk.lacks_btrfs = true,
-            MachineEvent::Snapshot => self.snapshot = Some(self.disk.clone()),
+            MachineEvent::Snapshot => {
+                self.snapshot = Some(self.disk.clone());
+                return;
+            }
             MachineEvent::Reset => {
                 let Some(snapshot) = self.snapshot.clone() else { return };
                 self.disk = snapshot;

@@ -133,6 +133,11 @@ impl TaskProcess {
         self.end.is_some_and(|(_, actual)| actual == end)
     }
 
+    /// Whether it has ended without a stop signal.
+    pub(crate) fn has_ended_unasked(&self) -> bool {
+        self.end.is_some_and(|(_, end)| end != End::Stopped)
+    }
+
     pub(crate) fn has_ended_after(&self, moment: UnixTime) -> bool {
         self.end.is_some_and(|(at, _)| at > moment)
     }
