@@ -122,11 +122,21 @@ pub fn has_failed(service: &Service, revision: &ServiceRevision) -> bool {
 
 /// Whether tasks with an earlier specification have not worked, or their last rollout has not ended.
 pub fn has_failed_before(service: &Service, spec: &ServiceSpec) -> bool {
+    last_revision_like(service, spec).is_some_and(has_not_worked)
+}
+
+/// Whether the service has had its present specification before, and the tasks have worked.
+pub fn has_worked_before(service: &Service) -> bool {
+    last_revision_like(service, service.spec()).is_some_and(|revision| !has_not_worked(revision))
+}
+
+fn last_revision_like<'a>(service: &'a Service, spec: &ServiceSpec) -> Option<&'a ServiceRevision> {
     let is_alike = |other: &ServiceSpec| other.task == spec.task && other.endpoint == spec.endpoint;
-    let last = service.history.iter().find(|revision| revision.spec.as_ref().is_some_and(is_alike));
-    last.is_some_and(|deployment| {
-        deployment.was_down || deployment.result.as_ref().is_some_and(|end| Rollout::read(end) != Rollout::Done)
-    })
+    service.history.iter().find(|revision| revision.spec.as_ref().is_some_and(is_alike))
+}
+
+fn has_not_worked(revision: &ServiceRevision) -> bool {
+    revision.was_down || revision.result.as_ref().is_some_and(|end| Rollout::read(end) != Rollout::Done)
 }
 
 /// The settings with which the tasks of a service are replaced now, for any cause.

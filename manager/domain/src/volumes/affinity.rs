@@ -423,8 +423,7 @@ pub fn is_tied(state: &State, task: &Task) -> bool {
 
 /// Whether a standby is taking over the data of a task. That begins in the round in which its node is found down.
 pub fn awaits_failover(state: &State, task: &Task) -> bool {
-    let is_failing_over = |volume: &Volume| volume.moving.as_ref().is_some_and(|record| record.is_failover);
-    any_binding(state, task, |_, volume| volume.is_some_and(is_failing_over))
+    any_binding(state, task, |_, volume| volume.is_some_and(super::outage::is_failing_over))
 }
 
 fn any_binding(state: &State, task: &Task, test: impl Fn(&Binding, Option<&Volume>) -> bool) -> bool {

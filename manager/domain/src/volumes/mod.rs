@@ -36,6 +36,7 @@ pub mod group;
 mod mounters;
 pub mod move_error;
 pub mod moves;
+pub mod outage;
 pub mod pair;
 mod records;
 mod reports;

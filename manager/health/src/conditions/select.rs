@@ -104,7 +104,9 @@ fn word_without_conditions(state: &State, subject: &ConditionSubject) -> &'stati
         SubjectKind::Node | SubjectKind::Volume => "ready",
         SubjectKind::Service => {
             let service = state.service(ServiceId::new(&subject.id)).filter(|service| !service.is_job());
+            let works_in_runs = state.tasks_of_service(ServiceId::new(&subject.id)).any(|task| task.is_between_runs());
             match service.map(|service| count_tasks(state, &service)) {
+                _ if works_in_runs => "healthy",
                 Some(TaskCounts { desired: 0, .. }) => "stopped",
                 Some(TaskCounts { running: 0, .. }) => "completed",
                 _ => "healthy",

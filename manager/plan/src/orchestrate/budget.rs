@@ -1,7 +1,8 @@
 //! Limits how many slots of a service are replaced at a time, for all causes together.
 //!
 //! The limit is the `parallelism` of the update or rollback. It is 1 while a service with automatic updates has no
-//! verified task. Each slot has one [`SlotPhase`], which says what it takes from the budget:
+//! verified task, and 0 while a failed rollout waits for a failover. Each slot has one [`SlotPhase`], which says what it
+//! takes from the budget:
 //!
 //! | phase | the slot | counts as |
 //! |---|---|---|
@@ -167,6 +168,12 @@ impl SlotBudget {
     /// so that a bad version reaches no further slot. The others are accepted as soon as they serve.
     pub(super) fn accepts(&self, task: &Task) -> bool {
         self.is_spec_verified && task.serves()
+    }
+
+    /// Allows no further replacement in this round.
+    pub(super) fn close(&mut self) {
+        (self.limit, self.unscheduled) = (0, 0);
+        self.verifying += 1;
     }
 
     /// Counts a slot as preparing, if the limit allows that. Each unscheduled successor allows another one, so that few

@@ -91,13 +91,15 @@ fn replacement(service: &Service, old: &Task, intent: Option<Intent>) -> Replace
     let cause = intent.map_or(ReplacementCause::Restart, |intent| intent.cause);
     let is_compared = cause == ReplacementCause::Update && !old.has_failed_check();
     let worked = old.is_verified() || old.serves();
+    // The tasks of that specification may exit by design, although those of the last one have kept running.
+    let returns_to_working_spec = cause == ReplacementCause::Update && rollout::has_worked_before(service);
     Replacement {
         task_id: old.id.clone(),
         cause: cause.into(),
         placed_ns: 0,
         order: intent.map(|intent| intent.order).unwrap_or_default().into(),
         worked,
-        may_complete: may_be_meant_to_exit(service, old),
+        may_complete: may_be_meant_to_exit(service, old) || returns_to_working_spec,
         must_pass_checks: (is_compared || (old.replaces().must_pass_checks && !old.is_verified()))
             && (!rollout::is_rollback(service) || old.serves())
             && rollout::config(service).failure_action() != FailureAction::Continue,

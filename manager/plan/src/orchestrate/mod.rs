@@ -135,6 +135,9 @@ fn take_steps(draft: &mut Draft<'_>, target: &Target<'_>, slots: &mut Slots<'_>,
     };
     let is_steady = Rollout::of(target.service) == Rollout::Done && !slots.values().any(is_replaced);
     let mut budget = if is_steady { SlotBudget::default() } else { SlotBudget::of(target, slots, draft.now) };
+    if rollout::is_on_hold(target, slots) {
+        budget.close();
+    }
     budget.next_change.into_iter().for_each(|at| draft.wake_at(at));
     let mut slots: Vec<_> = slots.values_mut().filter(|slot| !is_steady || slot.current.is_none()).collect();
     // Slots that do not serve have nothing to lose. A node with a fault may fail the rollout, so its slots are last.

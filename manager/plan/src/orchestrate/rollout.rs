@@ -4,7 +4,9 @@
 //!
 //! | from | if | to |
 //! |---|---|---|
-//! | `Running`, `Blocked` | a node can't get the image, or too many slots have failed | `Paused`, or a rollback |
+//! | `Running`, `Blocked` | too many slots have failed, but a [failover](outage) may be the cause | stays |
+//! | | the same, and that failover has ended | `Running`, with a new start time |
+//! | | a node can't get the image, or too many slots have failed | `Paused`, or a rollback |
 //! | `Done` | a slot is outdated | `Running` |
 //! | `Blocked` | a successor has got a node, or no slot needs one any more | `Running` |
 //! | `Running` | a slot is in progress, or a blocked one is about to get room or a failover | stays |
@@ -12,8 +14,8 @@
 //! | `Running` | otherwise | `Done` |
 //!
 //! `max_failure_ratio` says how many failed slots are too many, and `failure_action` what follows; with `continue`, no
-//! number is. A rollback is a rollout that begins in `Running`. Only a user ends `Paused`: the rollout is then
-//! `Running` with a new start time, so that earlier failures no longer count.
+//! number is. Failures before the start time do not count. A rollback is a rollout that begins in `Running`. Only a
+//! user ends `Paused`, which also sets a new start time.
 
 use std::time::Duration;
 
@@ -27,6 +29,7 @@ use skep_domain::services::slots::{Slot, SlotState, Slots};
 use skep_domain::services::target::Target;
 use skep_domain::tags::attempts;
 use skep_domain::verification::{self, IMAGE_TIMEOUT};
+use skep_domain::volumes::outage::{self, FailureCause};
 use skep_domain::{crash_loop, defaults, volumes};
 use skep_proto::formats;
 use skep_proto::time::UnixTime;
@@ -62,7 +65,15 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
     if state.is_active()
         && let Some(task) = intolerable_failure(target, slots)
     {
-        return Some(after_failure(target, task, now));
+        let failed_at = slots.values().filter_map(|slot| failure(target, slot)).map(|(_, at)| at).max()?;
+        return match outage::failure_cause(draft, target.service, failed_at) {
+            FailureCause::Own => Some(after_failure(target, task, now)),
+            FailureCause::Failover => Some(enter(target, Rollout::Running, "", now)),
+            FailureCause::Undecided => {
+                poll(draft);
+                None
+            }
+        };
     }
     match state {
         Rollout::Done => begin(target, slots, now),
@@ -183,6 +194,11 @@ fn blocked_task<'a>(target: &Target<'_>, slot: &Slot<'a>, now: UnixTime) -> Opti
     let task = slot.successor.or(slot.current)?;
     let is_unreported = verification::silence_deadline(target.state, target.service, task).is_some_and(|at| at <= now);
     (task.is_blocked() || is_lost(target.state, task) || is_unreported).then_some(task)
+}
+
+/// Whether a rollout has too many failed slots, and still waits for their cause.
+pub(super) fn is_on_hold(target: &Target<'_>, slots: &Slots<'_>) -> bool {
+    Rollout::of(target.service).is_active() && intolerable_failure(target, slots).is_some()
 }
 
 /// The task that makes the rollout fail, if its policy does not tolerate the failures so far.

@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use skep_domain::nodes::{HEARTBEAT_POLL_INTERVAL, is_silent};
 use skep_domain::services::slots::is_live;
+use skep_domain::volumes::outage;
 use skep_domain::{crash_loop, defaults, rollout, verification};
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{Protocol, ReplacementCause, Service, ServiceProgress, ServiceSpec, Task, TaskState};
@@ -210,7 +211,7 @@ impl<'a> ChangedService<'a> {
     }
 
     /// Whether the slot of a task is in a crash loop that has gone on after the change. A restart policy with more
-    /// attempts gets them first, and the last attempt may still prove to be healthy.
+    /// attempts gets them first, and the last attempt may still prove to be healthy. So may the one after a failover.
     fn keeps_failing(self, task: &Task) -> bool {
         let has_used_attempts = u64::from(task.history().failures) > self.service.spec().task().restart().max_attempts;
         let is_being_tried = self.change.affects_service && task.counts_as_running();
@@ -219,6 +220,7 @@ impl<'a> ChangedService<'a> {
             && task.meta().created_at() >= self.change.made_at
             && !is_being_tried
             && !task.is_healthy()
+            && !outage::has_failover(self.state, self.service, task.meta().created_at())
     }
 
     /// For a service in which all tasks that have a node are verified, or have ended for good.

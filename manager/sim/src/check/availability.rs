@@ -223,10 +223,10 @@ impl Gap {
             self.needs_successor = false;
             let has_successor = view.world.running().any(|other| other.slot() == stopped.slot());
             let exemption = if let Some(GapEnd::Exempted(reason)) = end { Some(reason) } else { None };
-            findings
-                .check(Violation::NoSuccessor)
-                .exempt_for(exemption)
-                .require(end.is_some() || has_successor, format_args!("{stopped} was stopped {MAX_GAP:?} ago"));
+            findings.check(Violation::NoSuccessor).exempt_for(exemption).require(
+                matches!(end, Some(GapEnd::Closed)) || has_successor,
+                format_args!("{stopped} was stopped {MAX_GAP:?} ago"),
+            );
         }
         end.is_none()
     }

@@ -60,9 +60,9 @@ impl Evaluation<'_> {
         Self { exemption: self.exemption.or(reason), ..self }
     }
 
-    /// Ends the evaluation as exempted.
+    /// Ends the evaluation as exempted, without knowing whether the promise holds.
     pub(crate) fn skip(self, reason: Exemption) {
-        self.exempt_for(Some(reason)).require(true, "");
+        self.exempt_for(Some(reason)).require(false, "");
     }
 
     /// Ends the evaluation. `details` describe the violation.

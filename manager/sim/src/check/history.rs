@@ -44,6 +44,8 @@ pub(super) struct Disturbances {
     resets: LastTimes,
     /// By the id of the service.
     rebalancings: LastTimes,
+    /// By the id of the service: one of its tasks had no node or no address. [`FOREVER`] while that lasts.
+    blocks: LastTimes,
     outages: Vec<Range<UnixTime>>,
     /// When the clients last arrived at other nodes, or an outage began or ended.
     clients_changed: UnixTime,
@@ -120,6 +122,10 @@ impl Disturbances {
         for (name, _) in self.open_data_faults.0.extract_if(.., |name, at| is_in_use_again(name, *at, view)) {
             self.closed_data_faults.note(&name, view.now);
         }
+        self.blocks.0.values_mut().filter(|at| **at == FOREVER).for_each(|at| *at = view.now);
+        for task in view.state.tasks().filter(|task| task.is_blocked()) {
+            self.blocks.note(&task.service_id, FOREVER);
+        }
         for service in view.services().filter(|service| service.rebalancing) {
             self.rebalancings.note(&service.id, view.now);
         }
@@ -160,6 +166,23 @@ impl Disturbances {
 
     pub(super) fn was_node_updated(&self, node: &str, since: UnixTime) -> bool {
         self.node_updates.is_since(node, since)
+    }
+
+    /// Whether the managers have found no room for a task. Only believe that if the service has limits.
+    pub(super) fn was_blocked(&self, service: &Service, since: UnixTime) -> bool {
+        self.blocks.is_since(&service.id, since)
+    }
+
+    /// A rollout tries failed tasks again after the failover of a volume in its stack.
+    pub(super) fn stack_failover(
+        &self,
+        service: &Service,
+        since: UnixTime,
+        view: ClusterView<'_>,
+    ) -> Option<Exemption> {
+        let stack = service.spec().annotations().stack()?;
+        let mut volumes = view.state.volumes_with_standby().filter(|volume| volume.stack == stack);
+        volumes.any(|volume| self.moves.is_since(volume.name(), since)).then_some(Exemption::Move)
     }
 
     pub(super) fn was_any_node_updated(&self, since: UnixTime) -> bool {

@@ -275,6 +275,7 @@ impl<'a> Timeline<'a> {
         self.history
             .disturbance(service, since, self.view)
             .or_else(|| self.history.start_failure(service, since, self.view))
+            .or_else(|| self.history.stack_failover(service, since, self.view))
             .or_else(|| self.new.iter().find_map(|process| self.history.outage(process, since)))
     }
 
@@ -519,11 +520,12 @@ impl<'a> Timeline<'a> {
             .filter(|process| self.view.is_in_service(process))
             .filter(|process| !has_failed_in(process));
         // A rollback does not monitor the slots that the update has never reached.
-        let is_restart = |process: &TaskProcess| {
-            self.view.state.task(process.task().id()).is_some_and(|task| task.restarts_verified_task())
+        let is_untouched = |process: &TaskProcess| {
+            let task = self.view.state.task(process.task().id());
+            process.started < *since || task.is_some_and(|task| task.restarts_verified_task())
         };
         let unfinished = serving.find(|process| {
-            let is_monitored = process.serves(self.view.now - config.monitor()) || is_restart(process);
+            let is_monitored = process.serves(self.view.now - config.monitor()) || is_untouched(process);
             process.workload.image() != image_of(service) || !is_monitored
         });
         findings

@@ -122,7 +122,8 @@ fn disturbance(service: &Service, since: UnixTime, history: &Disturbances, view:
         process.task().spec_version != service.spec_version && (process.runs() || process.has_ended_after(since))
     };
     let has_changed = service.revision_ns >= since.as_ns() && service.revision_ns > service.meta().created_ns;
-    let may_lack_node = has_limits(service) || view.allowed_nodes(service).all(|node| !view.is_usable(node, since));
+    let lacked_room = has_limits(service) && history.was_blocked(service, since);
+    let may_lack_node = lacked_room || view.allowed_nodes(service).all(|node| !view.is_usable(node, since));
     let has_new_slot = service.is_global() && view.state.nodes().any(|node| node.meta().created_at() >= since);
     (has_changed || view.world.processes_of(service).any(is_former))
         .then_some(Exemption::Request)

@@ -130,7 +130,8 @@ impl Wording<'_> {
         match last.or_else(failing) {
             Some(task) if task.observed() == TaskState::Complete => {
                 let name = describe(state, service, task);
-                let predicate = format!("{what}: {name} exited with code 0; if it is meant to exit, make it a job");
+                let hint = "if it is meant to exit, make it a job, or shorten update_config.monitor for a queue worker";
+                let predicate = format!("{what}: {name} exited with code 0; {hint}");
                 DeploymentFailure::of(service, &predicate, Some(task))
             }
             Some(task) => DeploymentFailure::of_task(state, service, what, task, task.error()),

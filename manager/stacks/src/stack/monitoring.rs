@@ -87,7 +87,10 @@ pub(super) fn failure(state: &State, stack: &Stack, now: UnixTime) -> Option<(De
 /// The service of a step, if it is monitored.
 fn monitored<'a>(state: &State, stack: &'a Stack, step: &StackStep, now: UnixTime) -> Option<Monitored<'a>> {
     let service = state.service(ServiceId::new(&step.service_id))?;
-    let deployment = if step.is_changed {
+    // A pipeline that repeats a failed revision must not turn it into a good one.
+    let is_repeated = stack.deployment(service.stack_revision).is_some_and(|earlier| earlier.failed_late)
+        && stack.work().steps.iter().all(|step| !step.is_changed);
+    let deployment = if step.is_changed || is_repeated {
         stack.newest()?
     } else {
         stack.deployment(service.stack_revision).filter(|earlier| is_in_monitoring_period(earlier, now))?
