@@ -98,7 +98,7 @@ fn timeout(task: &Task) -> Option<(UnixTime, HealthState)> {
 ///
 /// | the task | by design |
 /// |---|---|
-/// | ended within the monitoring period, and [replaces a program that keeps running](may_complete) | no |
+/// | ended within the monitoring period, as a server or [after a program that keeps running](may_complete) | no |
 /// | is not restarted after an exit with 0 | yes |
 /// | belongs to a [server](is_server), or ran for less than [`MIN_WORK`] | no |
 /// | otherwise | yes |
@@ -108,7 +108,7 @@ fn has_done_its_work(service: &Service, task: &Task) -> bool {
     }
     let served = (task.serving_ns != 0).then(|| task.meta().updated_at().since(task.serving_since()));
     let was_monitored = task.is_verified() || served >= Some(rollout::config(service).monitor());
-    if !was_monitored && !may_complete(task) {
+    if !was_monitored && (is_server(service) || !may_complete(task)) {
         return false;
     }
     let is_restarted = service.spec().task().restart().condition() == RestartCondition::Any;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use skep_common::Hinted;
 use skep_proto::id::{OwnedNodeId, StackId, VolumeId};
-use skep_proto::v1::{Availability, ContainerSpec, Node, NodeState, Resources, Task, Volume, VolumeKind};
+use skep_proto::v1::{
+    Availability, ContainerSpec, MovePhase, Node, NodeState, Resources, Service, Task, Volume, VolumeKind, VolumeMove,
+};
 use skep_state::State;
 
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
@@ -52,6 +54,9 @@ impl VolumeAffinity {
         let (Some(service), Some(spec)) = (state.service(task.service_id()), state.spec_of(task)) else {
             return Self::Anywhere;
         };
+        if service.one_off().is_some() {
+            return Self::of_one_off(state, &service, inputs);
+        }
         let consumer = Consumer::of(&service);
         for binding in consumer.bindings(spec.container(), task.slot) {
             let Some(id) = task.node_id().and_then(|node_id| consumer.global_id(&binding, node_id)) else { continue };
@@ -62,6 +67,25 @@ impl VolumeAffinity {
             }
         }
         Self::search(state, mounters, consumer, spec.container(), task.slot, inputs)
+    }
+
+    /// A constraint sends a one-off task to the node that had its data when it was requested. It must not start there
+    /// after the data has left.
+    fn of_one_off(state: &State, job: &Service, inputs: &mut BTreeSet<AffinityInput>) -> Self {
+        let is_later_move =
+            |record: &VolumeMove| record.phase() == MovePhase::Done && record.checked_at() >= job.meta().created_at();
+        for mount in job.spec().task().container().exclusive_mounts() {
+            let name = &mount.source;
+            inputs.insert(AffinityInput::Volume(name.clone()));
+            let Some(volume) = state.volume(VolumeId::new(name)) else { continue };
+            if volume.moving.is_some() {
+                return Self::Moving(name.clone());
+            }
+            if volume.last_move.as_ref().is_some_and(is_later_move) {
+                return Self::Blocked(Hinted::new(format!("volume {name} was moved"), "run the command again"));
+            }
+        }
+        Self::Anywhere
     }
 
     /// The volume affinity of a task in a slot. `container`: that of the task.

@@ -13,7 +13,7 @@ use skep_domain::services::slots::{self, Slot, SlotState, Slots, is_live, is_tie
 use skep_domain::services::target::Target;
 use skep_domain::volumes::pair::was_killed_by_fence;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Availability, ReplacementCause, Service, Task, TaskChange, TaskState};
+use skep_proto::v1::{Availability, HealthState, ReplacementCause, Service, Task, TaskChange, TaskState};
 use skep_state::State;
 
 use super::effects::{release, stop, withdraw};
@@ -47,7 +47,7 @@ pub(super) fn read_slots<'a>(draft: &mut Draft<'_>, target: &Target<'_>, tasks: 
 }
 
 fn settle_task<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>, task: &'a Task) {
-    if !task.in_service() {
+    if !task.in_service() || slot.stopping.iter().any(|stopped| stopped.id == task.id) {
         return;
     }
     // A predecessor that has just ended is still in service.
@@ -57,8 +57,13 @@ fn settle_task<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'
     if !is_live(task) {
         let desired_state = Some(TaskState::Shutdown.into());
         draft.change_task(TaskChange { id: task.id.clone(), desired_state, ..TaskChange::default() });
-        if is_attempt {
-            withdraw(draft, slot, task, "the task exited");
+        match slot.current {
+            _ if !is_attempt => {}
+            // Its run may be shorter than the monitoring period, so no later attempt would show more.
+            Some(old) if task.health() == HealthState::Completed => {
+                stop(draft, slot, old, "the new task has completed")
+            }
+            _ => withdraw(draft, slot, task, "the task exited"),
         }
     } else if [slot.current, slot.successor].into_iter().flatten().all(|other| other.id != task.id) {
         withdraw(draft, slot, task, "replaced by a newer task");

@@ -26,7 +26,7 @@
 //! | `SuccessorStarted` | it is [accepted](SlotBudget::accepts); without an update: it serves | stop the old task |
 //!
 //! After a stop, [`settle`](super::settle) starts a prepared successor once the old task has ended. It also withdraws a
-//! successor that fails, so that the slot needs a successor again.
+//! successor that fails, so that the slot needs a successor again, and stops the old task if one exits by design.
 
 use skep_domain::allocate::host_ports;
 use skep_domain::nodes::{is_silent, node_state};

@@ -9,7 +9,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskState, UpdateOrder};
 
 use super::history::{Disturbances, REACTION_TIME, deregistration_time, machine_fault, slot_fault};
-use super::view::{has_host_port, has_limits, is_withdrawn, parallelism, tolerates_failures, update_config};
+use super::view::{has_host_port, has_limits, is_withdrawn, parallelism, tolerates_failures, update_config, volume_of};
 use super::{CheckResults, ClusterView, Exemption, Mark, Violation, removals};
 use crate::managers::Commit;
 use crate::script::{Behaviour, ScriptStep};
@@ -143,6 +143,7 @@ impl Availability {
         };
         let changed = UnixTime::from_ns(service.revision_ns);
         let was_working = old.workload.program.is_healthy()
+            && !view.world.machines[old.node()].is_unreachable
             && old.started + REACTION_TIME < changed
             && (old.runs() || old.has_ended_after(changed));
         if !was_working || new.task().meta().created_at() < changed || tolerates_failures(service) {
@@ -286,6 +287,11 @@ fn is_voluntary(process: &TaskProcess, service: &Service, history: &Disturbances
 }
 
 fn is_slot_needed(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
+    // The same replicas always have the same data.
+    let has_numbered_volume = volume_of(service.spec().task()).is_some_and(|name| name.contains("{{"));
+    if has_numbered_volume && process.task().slot > view.wanted(service) as u64 {
+        return false;
+    }
     let remaining = view.state.tasks_of_service(service.id()).filter(|task| !is_withdrawn(task));
     let other_slots = remaining.map(|task| SlotId::of(task)).filter(|slot| *slot != process.slot()).unique().count();
     other_slots < view.wanted(service)
@@ -334,7 +340,7 @@ fn is_downloading(task: &Task, view: ClusterView<'_>) -> bool {
 /// Whether another node is allowed, and the task needs nothing that it could lack.
 fn fits_elsewhere(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
     process.task().spec_version == service.spec_version
-        && view.allowed_nodes(service).next().is_some()
+        && view.allowed_nodes(service).any(|node| view.is_usable(node, view.now - REACTION_TIME))
         && !has_limits(service)
         && process.task().host_ports.is_empty()
 }

@@ -105,7 +105,11 @@ fn check_service(
     let may_finish = service.spec().task().restart().condition() != RestartCondition::Any;
     let has_finished =
         |process: &&TaskProcess| process.has_ended_as(End::Succeeded) && (may_finish || !process.workload.has_port());
-    let newest = view.world.processes_of(service).collect_vec().into_iter().rev().unique_by(|process| process.slot());
+    // A restore brings back the tasks from before these.
+    let is_forgotten =
+        |process: &&TaskProcess| process.has_ended_as(End::Stopped) && view.state.task(process.task().id()).is_none();
+    let known = view.world.processes_of(service).filter(|process| !is_forgotten(process)).collect_vec();
+    let newest = known.into_iter().rev().unique_by(|process| process.slot());
     let finished = newest.filter(has_finished);
     if serving + finished.count() < wanted {
         // Without clients, only the comparison with the former version could have shown errors.

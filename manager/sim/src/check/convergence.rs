@@ -131,10 +131,10 @@ fn obstacle(service: &Service, history: &Disturbances, view: ClusterView<'_>) ->
     let limits_restarts = task.restart().condition() == RestartCondition::None || task.restart().max_attempts != 0;
     let has_failed = |task: &Arc<Task>| task.observed().is_terminal() && task.deregistered_version == 0;
     let may_stay_down = limits_restarts && view.state.tasks_of_service(service.id()).any(has_failed);
-    (!has_node || !has_address)
-        .then_some(Exemption::NoRoom)
-        .or(may_stay_down.then_some(Exemption::Policy))
+    may_stay_down
+        .then_some(Exemption::Policy)
         .or_else(|| history.data_fault(service, view.now, view))
+        .or((!has_node || !has_address).then_some(Exemption::NoRoom))
 }
 
 /// The nodes on which a service with a volume may have to run.

@@ -65,7 +65,14 @@ impl Jobs {
             is_known && old.workload.spec == new.workload.spec && old.task().meta().created_at() >= requested
         };
         let mut successes = earlier.iter().filter(|old| old.has_ended_as(End::Succeeded) && old.slot() == new.slot());
-        findings.check(Violation::RepeatedJob).require(!successes.any(is_repeated), new);
+        let repeated = successes.find(|old| is_repeated(old));
+        // A node without managers restarts a failed task, and can't know that another node has taken its place.
+        let is_uninformed =
+            !view.world.machines[new.node()].is_connected() && repeated.is_some_and(|old| old.node() != new.node());
+        findings
+            .check(Violation::RepeatedJob)
+            .exempt_if(is_uninformed, Exemption::MachineFault)
+            .require(repeated.is_none(), new);
     }
 }
 

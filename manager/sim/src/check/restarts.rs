@@ -94,7 +94,9 @@ impl EndedProcess {
         if next.is_none() && view.now <= latest_start {
             return true;
         }
-        let exemption = self.exemption(service, history, view);
+        // A rollout may make no further attempt or one at once, and the old task has restarts of its own.
+        let was_attempt = ran_beside_old_task(old, old.started, view);
+        let exemption = self.exemption(service, history, view).or(was_attempt.then_some(Exemption::Rollout));
         let waited = next.map(|new| new.started.since(self.at));
         match self.expected {
             Expectation::Nothing(check) => {
@@ -102,8 +104,6 @@ impl EndedProcess {
             }
             Expectation::Either => findings.check(Violation::RestartAttempts).skip(Exemption::Borderline),
             Expectation::Restart { shortest, longest } => {
-                // A rollout may make no further attempt, or one at once.
-                let exemption = exemption.or(ran_beside_old_task(old, old.started, view).then_some(Exemption::Rollout));
                 findings.check(Violation::RestartDelay).exempt_for(exemption).require(
                     waited.is_none_or(|time| time >= shortest),
                     format_args!("{old} is restarted after {:.1?}, and not {shortest:?}", waited.unwrap_or_default()),

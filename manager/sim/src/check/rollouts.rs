@@ -253,10 +253,15 @@ impl<'a> Timeline<'a> {
         self.new.iter().copied().unique_by(|process| process.slot())
     }
 
-    /// The process that the slot had before the change, unless it has ended by itself.
+    /// The process that the slot had before the change, unless the slot has lost one before the new one started.
     fn old_process(&self, new: &TaskProcess) -> Option<&'a TaskProcess> {
+        let in_slot = |process: &&TaskProcess| process.slot() == new.slot();
+        let mut earlier = self.view.world.processes.iter().filter(in_slot).filter(|other| other.started < new.started);
+        if earlier.any(|other| other.has_ended_unasked() && other.has_ended_after(self.change.since)) {
+            return None;
+        }
         let old = self.change.old.iter().map(|pid| &self.view.world.processes[*pid]);
-        old.rev().find(|old| old.slot() == new.slot() && old.workload.program.is_healthy() && !old.has_ended_unasked())
+        old.rev().filter(in_slot).find(|old| old.workload.program.is_healthy())
     }
 
     fn program(&self) -> Behaviour {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use skep_domain::rollout::Rollout;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{DeploymentResult, RestartCondition, Service, StackAction, StackDeployment, Task, UpdateState};
+use skep_proto::v1::{DeploymentResult, Service, StackAction, StackDeployment, Task, UpdateState};
 
 use super::history::Disturbances;
 use super::view::{has_healthy_program, is_scheduled, tolerates_failures};
@@ -90,8 +90,12 @@ fn exemption(service: &Service, history: &Disturbances, view: ClusterView<'_>) -
     let is_tolerated = tolerates_failures(service) && view.current_processes(service).any(is_faulty);
     let is_unverifiable = |process: &TaskProcess| history.outage(process, process.task().meta().created_at());
     let mut silent = view.current_processes(service).filter(|process| process.runs() && !process.serves(view.now));
+    // A heartbeat overtakes the report if the latency is beyond the documented limit.
+    let is_reported_late =
+        |process: &TaskProcess| process.end.is_some_and(|(at, _)| view.world.machines[process.node()].slow_until > at);
     is_tolerated
         .then_some(Exemption::Policy)
+        .or(view.current_processes(service).any(is_reported_late).then_some(Exemption::MachineFault))
         .or_else(|| history.masked_errors(service, view))
         .or_else(|| silent.find_map(is_unverifiable))
 }
@@ -113,10 +117,7 @@ fn broken_process_of_update<'a>(service: &'a Service, view: ClusterView<'a>) -> 
     };
     let has_slots = view.wanted(service) > 0 && view.state.tasks_of_service(service.id()).any(|task| had_slot(task));
     let broken = view.current_processes(service).filter(is_its_task).find(|process| process.workload.is_broken())?;
-    let counts = has_slots
-        && broken.task().spec_version == service.spec_version
-        && !is_no_worse(broken, service, view)
-        && !may_finish(broken, view);
+    let counts = has_slots && broken.task().spec_version == service.spec_version && !is_no_worse(broken, service, view);
     counts.then_some(broken)
 }
 
@@ -137,19 +138,6 @@ fn is_no_worse(new: &TaskProcess, service: &Service, view: ClusterView<'_>) -> b
     };
     let had_no_rival = || !view.world.processes_of(service).any(has_worked_beside);
     new.serves_from().is_none() && old.map_or_else(had_no_rival, had_stopped)
-}
-
-/// Whether a process has exited with 0 for good, and its predecessor had not yet shown that it keeps running. The
-/// update ends, and commands report the closed ports.
-fn may_finish(new: &TaskProcess, view: ClusterView<'_>) -> bool {
-    let created = new.task().meta().created_at();
-    let had_served = |old: &TaskProcess| {
-        old.slot() == new.slot()
-            && old.serves_from().is_some_and(|from| from + old.probe_time() + MIN_SERVICE < created)
-    };
-    new.has_ended_as(End::Succeeded)
-        && new.workload.spec.restart().condition() != RestartCondition::Any
-        && !view.world.processes.iter().any(|old| had_served(old) && (old.runs() || old.has_ended_after(created)))
 }
 
 /// The outcome has to be what the plan has announced.

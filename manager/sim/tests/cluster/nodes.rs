@@ -210,8 +210,8 @@ fn a_container_gives_up_its_place_on_a_network_when_its_node_stays_down() {
         world.settle();
         world.state.service(ServiceId::new("place")).is_some()
     };
-    assert!(at(&mut w, 1) && at(&mut w, 24), "its node may come back");
-    assert!(!at(&mut w, 25));
+    assert!(at(&mut w, 1) && at(&mut w, 23), "its node may come back");
+    assert!(!at(&mut w, 25), "a day has passed since its last heartbeat");
     assert_eq!(
         w.state
             .addresses_of(NetworkId::new("net-id"))

@@ -117,6 +117,8 @@ fn normalize(engine: Engine, step: Step, seen: &mut Observation) {
         Engine::Docker => {
             remove_repeated_writes(&mut seen.events);
             undo_late_completion(seen);
+            // After the rollback of a start-first update, Docker sometimes keeps two tasks in a slot.
+            seen.tasks.truncate(seen.replicas);
         }
     }
 }

@@ -27,6 +27,8 @@ pub(super) struct Observation {
     pub(super) status: Option<UpdateStatus>,
     pub(super) spec: Option<SpecSummary>,
     pub(super) previous_spec: Option<SpecSummary>,
+    /// The number of tasks that it should have. The swarm has one node.
+    pub(super) replicas: usize,
     /// The tasks that have not ended, sorted.
     pub(super) tasks: Vec<String>,
     /// The attributes of each `update` event since the last observation.
@@ -104,6 +106,7 @@ impl ObservedService {
             status: UpdateStatus::read(&service["UpdateStatus"])?,
             spec: SpecSummary::read(&service["Spec"]),
             previous_spec: SpecSummary::read(&service["PreviousSpec"]),
+            replicas: service["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(1).try_into()?,
             tasks: self.tasks()?,
             events: self.events.take(until)?,
         })

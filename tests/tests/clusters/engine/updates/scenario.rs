@@ -16,6 +16,9 @@ pub(super) enum Step {
     /// An update without a change.
     Repeat,
     Label,
+    /// Sets a monitoring period that is longer than the run of a failing task. An automatic rollback restores it, and
+    /// with a shorter one, the `docker` command would return at that moment, whatever the engine does.
+    LongerMonitor,
     Scale(u32),
     Rollback,
     /// An update that does not wait. The next step interrupts it.
@@ -42,7 +45,7 @@ impl Step {
             Self::Image => format!("--image {}", image(number)),
             Self::Environment => format!("--env-add STEP={number}"),
             Self::Force => "--force".to_owned(),
-            Self::Repeat => String::new(),
+            Self::Repeat | Self::LongerMonitor => String::new(),
             Self::Label => format!("--label-add step={number}"),
             Self::Scale(replicas) => format!("--replicas {replicas}"),
             Self::Detached => format!("--detach --env-add STEP={number}"),
@@ -61,6 +64,7 @@ impl Step {
             Self::Detached => "5m",
             // Docker ignores a failure that it learns of after this period.
             Self::Break(_) => "15s",
+            Self::LongerMonitor => "8s",
             _ => "2s",
         }
     }
@@ -108,7 +112,7 @@ fn steps(random: &mut StdRng, is_replicated: bool) -> Vec<Step> {
         vec![Step::Detached, Step::Environment],
         vec![Step::Break(FailureAction::Pause), after_pause],
         // The second rollback is refused: there is no previous specification.
-        vec![Step::Break(FailureAction::Rollback), Step::Rollback],
+        vec![Step::LongerMonitor, Step::Break(FailureAction::Rollback), Step::Rollback],
         vec![Step::Break(FailureAction::Continue), Step::Repair],
     ]);
     groups.shuffle(random);
