@@ -163,6 +163,11 @@ fn node_with_data(
         // Each node has data of its own, as for a global service.
         VolumeAffinity::Anywhere if container.exclusive_mounts().next().is_some() => Ok(used),
         VolumeAffinity::Anywhere => Ok(used.filter(|id| reads_node && is_usable(id))),
+        // The first task may get another node, and would then not see what the command has written.
+        VolumeAffinity::First(_) if used.is_none() && service.spec().replicas() > Some(0) => Err(Hinted::new(
+            format!("the data of service {} has no node yet", service.name()),
+            "try again when its first task has started, or scale it to 0",
+        )),
         VolumeAffinity::First(first) => Ok(used.into_iter().chain(first.preferred).chain(first.nodes).find(is_usable)),
     }
 }

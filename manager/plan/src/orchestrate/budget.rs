@@ -260,11 +260,13 @@ fn is_of_active_rollout(target: &Target<'_>, task: &Task) -> bool {
 }
 
 /// When the slot failed in an unfinished rollout. It then holds up no other slot, because the failure ratio decides
-/// whether the rollout continues. But it does while a drain or a restart gives it another task of the old version.
+/// whether the rollout continues. But it does while it gets a task of the old version, or one on another node.
 fn failed_in_rollout(target: &Target<'_>, slot: &Slot<'_>) -> Option<UnixTime> {
-    let newest = slot.successor.or(slot.current);
-    let starts_old_version = newest.is_some_and(|task| target.is_outdated(task) && !task.is_ready());
-    if Rollout::of(target.service) == Rollout::Done || starts_old_version {
+    let is_starting_otherwise = slot.successor.or(slot.current).is_some_and(|task| {
+        let relocates = matches!(task.replaces().cause(), ReplacementCause::Eviction | ReplacementCause::Rebalance);
+        !task.is_ready() && (relocates || target.is_outdated(task))
+    });
+    if Rollout::of(target.service) == Rollout::Done || is_starting_otherwise {
         return None;
     }
     failure(target, slot).map(|(_, at)| at)

@@ -9,7 +9,7 @@ use skep_domain::round::slot_key::SlotKey;
 use skep_domain::services::slots::{Slot, SlotState, Slots, is_tied};
 use skep_domain::services::target::Target;
 use skep_domain::volumes::has_numbered_volumes;
-use skep_proto::v1::{Availability, Node, NodeState, Service, TaskState};
+use skep_proto::v1::{Availability, Node, NodeState, Service, Task, TaskState};
 use skep_state::State;
 
 use super::effects;
@@ -86,8 +86,8 @@ fn has_room_for_many(draft: &Draft<'_>) -> bool {
 }
 
 /// Chooses `surplus` slots to remove: first slots without a running task, then those whose task may soon be replaced
-/// because its node is disconnected, then slots where the service has the most tasks, by its placement preferences and
-/// then by node. Higher slot numbers go first.
+/// because its node is disconnected or drained, then slots where the service has the most tasks, by its placement
+/// preferences and then by node. Higher slot numbers go first.
 ///
 /// If each slot has a volume with its number, only the number counts, so that the same replicas always have the same
 /// data.
@@ -96,16 +96,16 @@ fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>, surplus: u
         return Vec::new();
     }
     let only_by_number = has_numbered_volumes(service);
-    let (mut removed, mut disconnected, mut running) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut removed, mut leaving, mut running) = (Vec::new(), Vec::new(), Vec::new());
     for (key, slot) in slots.iter().rev().filter(|(_, slot)| slot.is_filled()) {
         match slot.current.filter(|task| !only_by_number && task.counts_as_running()) {
-            Some(task) if state.absent_node_of(task).is_some() && !is_tied(state, task) => disconnected.push(*key),
+            Some(task) if may_leave_soon(state, task) => leaving.push(*key),
             Some(task) => running.push((*key, state.node_of(task))),
             None => removed.push(*key),
         }
     }
     let running: Vec<_> = running.iter().map(|(key, node)| (*key, node.as_deref())).collect();
-    removed.append(&mut disconnected);
+    removed.append(&mut leaving);
     removed.extend(fullest_first(&running, &service.spec().task().placement().spread));
     if !only_by_number && removed.len() as u64 == surplus + 1 {
         // One replica has to use the volume of its service, so a slot on another node could not stay there.
@@ -116,6 +116,11 @@ fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>, surplus: u
     }
     removed.truncate(usize::try_from(surplus).unwrap_or(usize::MAX));
     removed
+}
+
+fn may_leave_soon(state: &State, task: &Task) -> bool {
+    let is_drained = state.node_of(task).is_some_and(|node| node.spec().availability() == Availability::Drain);
+    (is_drained || state.absent_node_of(task).is_some()) && !is_tied(state, task)
 }
 
 /// Sorts slots so that the rest stays spread after each removal. `slots`: in descending order, each with its node.

@@ -187,10 +187,14 @@ impl Stop<'_> {
             removals::check_replacement(process, service, exemption, history, view, findings);
         }
         if !is_evicted && must_start_first(process, service) {
+            // A successor that has found no node may use the room of its predecessor from then on.
+            let changed = UnixTime::from_ns(service.revision_ns);
+            let lacked_node = history.was_blocked(service, changed);
             findings
                 .check(Violation::StoppedFirst)
                 .exempt_for(exemption)
                 .exempt_for(history.masked_errors(service, view))
+                .exempt_for(history.node_update(service, changed, view).filter(|_| lacked_node))
                 .require(has_working_successor(process, service, view), process);
         }
         let is_orderly_drain = view.is_drained(process.node())

@@ -106,8 +106,9 @@ fn check_service(
     let has_finished =
         |process: &&TaskProcess| process.has_ended_as(End::Succeeded) && (may_finish || !process.workload.has_port());
     // A restore brings back the tasks from before these.
-    let is_forgotten =
-        |process: &&TaskProcess| process.has_ended_as(End::Stopped) && view.state.task(process.task().id()).is_none();
+    let is_forgotten = |process: &&TaskProcess| {
+        !process.has_ended_as(End::Succeeded) && view.state.task(process.task().id()).is_none()
+    };
     let known = view.world.processes_of(service).filter(|process| !is_forgotten(process)).collect_vec();
     let newest = known.into_iter().rev().unique_by(|process| process.slot());
     let finished = newest.filter(has_finished);

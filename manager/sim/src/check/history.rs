@@ -285,6 +285,7 @@ fn is_in_use_again(volume: &str, fault: UnixTime, view: ClusterView<'_>) -> bool
     let is_complete = |service: &Service| {
         let running = view.world.processes_of(service).filter(|process| view.is_in_service(process));
         running.filter(|process| process.started < since).count() >= view.wanted(service)
+            && view.state.tasks_of_service(service.id()).all(|task| !task.is_blocked())
     };
     let uses_it = |process: &TaskProcess| {
         process.workload.volume.as_deref() == Some(volume) && view.service_of(process).is_some()

@@ -1,6 +1,7 @@
 //! A process starts only where its specification allows it.
 
 use itertools::Itertools as _;
+use skep_proto::v1::Service;
 
 use super::history::{Disturbances, REACTION_TIME, is_under_control};
 use super::{CheckResults, ClusterView, Exemption, Violation};
@@ -22,9 +23,12 @@ pub(super) fn check_start(
     let exemption = (!is_under_control(&view.world.machines[node], since))
         .then_some(Exemption::MachineFault)
         .or(history.restore(since));
-    // A version that a rollout has not replaced follows its volume.
-    let service = view.service_of(new).filter(|_| new.workload.volume.is_some());
-    let is_allowed = view.allows(spec, node) || service.is_some_and(|service| view.allows_process(new, service));
+    // A version that a rollout has not replaced gets the present constraints, and follows its volume.
+    let allows_old_version = |service: &Service| match new.workload.volume {
+        Some(_) => view.allows_process(new, service),
+        None => view.allows(service.spec().task(), node),
+    };
+    let is_allowed = view.allows(spec, node) || view.service_of(new).is_some_and(allows_old_version);
     findings
         .check(Violation::Constraints)
         .exempt_for(exemption)

@@ -74,6 +74,7 @@ pub(super) fn check_scale_down(
     findings
         .check(Violation::ScaleDown)
         .exempt_for(exemption)
+        .exempt_if(view.is_drained(process.node()), Exemption::NodeUpdate)
         .exempt_if(has_successors || Rollout::of(service) != Rollout::Done, Exemption::Rollout)
         .exempt_if(kept.len() != view.wanted(service), Exemption::Policy)
         .require(

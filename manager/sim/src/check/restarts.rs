@@ -16,6 +16,8 @@ const DEFAULT_DELAY: Duration = Duration::from_secs(5);
 const BACK_OFF_MS: [u64; 9] = [0, 0, 500, 1000, 2000, 4000, 8000, 16_000, 30_000];
 /// A longer run is followed by no back-off.
 const SHORT_RUN: Duration = Duration::from_mins(1);
+/// A longer run is no part of a crash loop.
+const STABLE_RUN: Duration = Duration::from_mins(10);
 
 #[derive(Default)]
 pub(super) struct Restarts {
@@ -180,15 +182,16 @@ fn expectation(
         return Expectation::Either;
     }
     findings.mark_if(series.len() > limit, Mark::AttemptLeftWindow);
-    let shortest = back_off(series, task_time(series[0]) + slack);
-    let longest = back_off(series, run_time(series[0]));
+    let shortest = back_off(series, |process| task_time(process) + slack);
+    let longest = back_off(series, run_time);
     findings.mark_if(shortest > delay_of(policy), Mark::BackOff);
     Expectation::Restart { shortest: shortest.max(delay_of(policy)), longest: longest.max(delay_of(policy)) }
 }
 
-fn back_off(series: &[&TaskProcess], last_run: Duration) -> Duration {
-    let failures = series.iter().take_while(|process| !has_done_its_work(process)).count();
-    let step = if last_run < SHORT_RUN { failures.clamp(1, BACK_OFF_MS.len()) - 1 } else { 0 };
+fn back_off(series: &[&TaskProcess], length: impl Fn(&TaskProcess) -> Duration) -> Duration {
+    let is_failure = |process: &&&TaskProcess| !has_done_its_work(process) && length(process) < STABLE_RUN;
+    let failures = series.iter().take_while(is_failure).count();
+    let step = if length(series[0]) < SHORT_RUN { failures.clamp(1, BACK_OFF_MS.len()) - 1 } else { 0 };
     Duration::from_millis(BACK_OFF_MS[step])
 }
 

@@ -184,7 +184,7 @@ impl ImageChange {
         };
         let slots = view.wanted(service);
         let tasks = view.state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal());
-        let was_converged = old.len() == slots && tasks.count() == slots && old.iter().all(works);
+        let was_converged = slots > 0 && old.len() == slots && tasks.count() == slots && old.iter().all(works);
         Self {
             service: service.clone(),
             since: view.now,
@@ -297,11 +297,12 @@ impl<'a> Timeline<'a> {
         let ImageChange { service, config, stage, since, .. } = self.change;
         if config.order() == UpdateOrder::StopFirst {
             let machine = &self.view.world.machines[old.node()];
+            let is_known = self.view.state.task(old.task().id()).is_some();
             findings
                 .check(Violation::Order)
                 .exempt_if(!is_under_control(machine, *since - REACTION_TIME), Exemption::MachineFault)
                 .exempt_for(self.history.rebalancing(service, *since))
-                .exempt_for(self.history.restore(*since))
+                .exempt_for(self.history.restore(if is_known { *since } else { old.started }))
                 .require(!old.runs(), format_args!("{new} starts beside {old}"));
         }
         match stage {
@@ -477,7 +478,7 @@ impl<'a> Timeline<'a> {
         let is_enforced = config.failure_action() != FailureAction::Continue && config.max_failure_ratio == 0.0;
         let first = self.new.first();
         let failed_by = match (self.program(), first) {
-            (Behaviour::Missing, _) if self.change.slots > 0 => *since + Behaviour::Missing.download_time(),
+            (Behaviour::Missing, _) => *since + Behaviour::Missing.download_time(),
             (Behaviour::Leaks, Some(first)) if is_enforced => first.started + REACTION_TIME,
             (Behaviour::Errors, Some(first)) if is_enforced && first.workload.is_broken() => {
                 first.started + ERRORS_TIME

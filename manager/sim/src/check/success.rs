@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use skep_domain::rollout::Rollout;
-use skep_proto::time::UnixTime;
 use skep_proto::v1::{DeploymentResult, Service, StackAction, StackDeployment, Task, UpdateState};
 
 use super::history::Disturbances;
@@ -129,13 +128,17 @@ fn is_no_worse(new: &TaskProcess, service: &Service, view: ClusterView<'_>) -> b
         .processes
         .iter()
         .rfind(|old| old.slot() == new.slot() && old.workload.image() != new.workload.image());
+    let began = service.update_status().started_at();
     let had_stopped = |old: &TaskProcess| {
-        let was_gone = !old.has_ended_after(UnixTime::from_ns(service.update_status().started_ns));
-        old.has_ended_as(End::Stopped) && (old.serves_from().is_none() || was_gone)
+        // The process of a lost node runs on after the managers have given it up.
+        let was_given_up = view
+            .state
+            .task(old.task().id())
+            .is_some_and(|task| task.deregistered_version != 0 && task.deregistered_at() < began);
+        was_given_up || (old.has_ended_as(End::Stopped) && (old.serves_from().is_none() || !old.has_ended_after(began)))
     };
-    let has_worked_beside = |other: &TaskProcess| {
-        other.serves_from().is_some() && (other.runs() || other.has_ended_after(service.update_status().started_at()))
-    };
+    let has_worked_beside =
+        |other: &TaskProcess| other.serves_from().is_some() && (other.runs() || other.has_ended_after(began));
     let had_no_rival = || !view.world.processes_of(service).any(has_worked_beside);
     new.serves_from().is_none() && old.map_or_else(had_no_rival, had_stopped)
 }
