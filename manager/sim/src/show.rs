@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use itertools::Itertools as _;
 use skep_domain::routing::floating;
 use skep_domain::text::kind_name;
+use skep_domain::verification::{shown_state, traffic_state};
 use skep_domain::volumes::{Mounters, pair};
 use skep_plan::standby;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, Task, Volume};
+use skep_proto::v1::{Service, ServiceSpec, Task, UpdateStatus, Volume};
 use skep_state::State;
 
 use crate::check::ClusterView;
@@ -50,10 +51,11 @@ impl Trace {
 
 pub(crate) fn table(table: Listing, view: ClusterView<'_>) -> Vec<String> {
     let ClusterView { world, state, now } = view;
+    let live_tasks = state.tasks().filter(|stored| !stored.observed().is_terminal());
     let mut lines: Vec<String> = match table {
-        Listing::Tasks => {
-            state.tasks().filter(|stored| !stored.observed().is_terminal()).map(|stored| task(state, stored)).collect()
-        }
+        Listing::Tasks => live_tasks.map(|stored| task(state, stored)).collect(),
+        Listing::Health => live_tasks.map(|stored| health(state, stored)).collect(),
+        Listing::History => view.services().flat_map(|stored| history(state, stored)).collect(),
         Listing::Services => view.services().map(|stored| service(view, stored)).collect(),
         Listing::Volumes => {
             let copies = world
@@ -92,6 +94,36 @@ fn task(state: &State, task: &Task) -> String {
         if task.deregistered_version == 0 { "" } else { " (out of service)" },
         task.error(),
     )
+}
+
+/// `web.1`
+fn slot_name(state: &State, task: &Task) -> String {
+    format!("{}.{}", state.service(task.service_id()).unwrap_or_default().name(), task.slot)
+}
+
+fn health(state: &State, task: &Task) -> String {
+    let (name, spec) = (slot_name(state, task), state.spec_of(task).unwrap_or_default());
+    let (image, shown) = (&spec.container().image, shown_state(task).word());
+    format!("{name} {image} is {shown}, {:?}, {:?} {}", task.health(), traffic_state(task), task.error())
+}
+
+fn history(state: &State, service: &Service) -> Vec<String> {
+    let image = |spec: Option<&ServiceSpec>| spec.map_or("none", |spec| &spec.task().container().image).to_owned();
+    let describe = |number: u64, spec: Option<&ServiceSpec>, author: &str, result: Option<&UpdateStatus>| {
+        let mut message = result.map_or("no update", |status| &status.message).to_owned();
+        for task in state.tasks_of_service(service.id()) {
+            message = message.replace(&task.id, &slot_name(state, task));
+        }
+        format!("{} revision {number} by {author}: {}, {message}", service.name(), image(spec))
+    };
+    let mut lines: Vec<String> = service
+        .history
+        .iter()
+        .map(|earlier| describe(earlier.revision, earlier.spec.as_ref(), &earlier.changed_by, earlier.result.as_ref()))
+        .collect();
+    lines.push(describe(service.revision, service.spec.as_ref(), &service.changed_by, service.update_status.as_ref()));
+    lines.push(format!("{} rolls back to {}", service.name(), image(service.previous_spec.as_ref())));
+    lines
 }
 
 fn service(view: ClusterView<'_>, service: &Service) -> String {

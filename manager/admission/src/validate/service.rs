@@ -55,7 +55,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
         Mode::Replicated(replicated) => {
             let most = spec.autoscaling().map_or(replicated.replicas, |scaling| scaling.range.max());
             check_replicas(state, most, old)?;
-            check_failovers(state, most, old)?;
+            check_moves(state, most, old)?;
         }
         Mode::ReplicatedJob(job) => check_replicas(state, job.max_concurrent.max(job.total_completions), old)?,
         Mode::Global(_) | Mode::GlobalJob(_) => {}
@@ -149,14 +149,13 @@ fn check_host_ports(state: &State, endpoint: &EndpointSpec, task: &TaskSpec) -> 
     Ok(())
 }
 
-/// Each of several replicas stays with the volume of its node. The first one would keep the copy that a failover ends.
-fn check_failovers(state: &State, replicas: u64, old: Option<&Service>) -> Result<(), Error> {
+/// Each of several replicas stays with the volume of its node. They would get the copies that a move is replacing.
+fn check_moves(state: &State, replicas: u64, old: Option<&Service>) -> Result<(), Error> {
     let Some(old) = old.filter(|old| replicas > 1 && old.spec().replicas() == Some(1)) else { return Ok(()) };
-    let mut volumes = state.moving_volumes().filter(|volume| volume.moving.as_ref().is_some_and(|record| record.adopt));
     let is_mounted = |name: &str| old.spec().task().container().exclusive_mounts().any(|mount| mount.source == name);
-    match volumes.find(|volume| is_mounted(&volume.id)) {
+    match state.moving_volumes().find(|volume| is_mounted(&volume.id)) {
         Some(volume) => {
-            Err(invalid("Mode", format!("volume {} is failing over; scale the service afterwards", volume.id)))
+            Err(invalid("Mode", format!("volume {} is being moved; scale the service afterwards", volume.id)))
         }
         None => Ok(()),
     }

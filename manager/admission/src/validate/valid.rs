@@ -65,9 +65,12 @@ fn continues_update(service: &Service, next: &ServiceSpec) -> bool {
         && service.previous_spec.as_ref().is_some_and(|previous| replaces_tasks(previous, next))
 }
 
-/// Whether a rollout is unfinished, and is no rollback.
+/// Whether a rollout is unfinished and is no rollback, or may be about to begin.
 fn is_updating(service: &Service) -> bool {
-    Rollout::of(service) != Rollout::Done && !rollout::is_rollback(service)
+    match service.update_status {
+        None => !service.is_job(),
+        Some(_) => Rollout::of(service) != Rollout::Done && !rollout::is_rollback(service),
+    }
 }
 
 /// The status of the rollout after a change to `next`. `None`: the planner begins a rollout if a task is outdated.

@@ -23,7 +23,8 @@
 //! | `SuccessorPrepared` | it needs that room, and no other replica serves | withdraw the successor |
 //! | | its node has the image, and the order is start-first | start the successor * |
 //! | | its node has the image, and the order is stop-first | stop the old task * |
-//! | `SuccessorStarted` | it is [accepted](SlotBudget::accepts); without an update: it serves | stop the old task |
+//! | `SuccessorStarted` | in an update, it is [accepted](SlotBudget::accepts) | stop the old task |
+//! | | otherwise, it serves; or it fails a check as the old task does, or for too long | stop the old task |
 //!
 //! After a stop, [`settle`](super::settle) starts a prepared successor once the old task has ended. It also withdraws a
 //! successor that fails, so that the slot needs a successor again, and stops the old task if one exits by design.
@@ -33,7 +34,7 @@ use skep_domain::nodes::{is_silent, node_state};
 use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::slots::{Slot, SlotState};
 use skep_domain::services::target::Target;
-use skep_domain::verification::is_available;
+use skep_domain::verification::{failed_check_deadline, is_available};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Task, UpdateOrder, Wait};
 
@@ -50,7 +51,7 @@ use crate::slot_spec::keeps_spec;
 pub(super) enum SlotStep<'a> {
     /// Nothing, until a task or node of the service changes.
     Wait,
-    /// Nothing, but other services are about to leave room.
+    /// Nothing, but that may change without a change of this service.
     Poll,
     /// The slot gets a task, or its task gets a successor in the place of the one that it may have.
     Create(NewTask<'a>),
@@ -89,11 +90,7 @@ pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBu
         SlotStage::SuccessorObsolete { new, reason } => SlotStep::Withdraw(new, reason),
         SlotStage::SuccessorUnscheduled { old, new, intent } => make_room(target, old, new, intent, budget),
         SlotStage::SuccessorPrepared { old, new } => hand_over(target, old, new, budget),
-        SlotStage::SuccessorStarted { old, new } => {
-            let has_known_spec = new.replaces().cause() != ReplacementCause::Update;
-            let is_good = budget.accepts(new) || (has_known_spec && new.serves());
-            SlotStep::Stop(old, "the new task is ready").only_if(is_good)
-        }
+        SlotStage::SuccessorStarted { old, new } => retire(old, new, budget, now),
     }
 }
 
@@ -273,6 +270,20 @@ fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut
     };
     // A slot that does not serve has counted as verifying since it got its successor.
     step.only_if(!old_serves || budget.try_replace(order))
+}
+
+/// The step in [`SlotStage::SuccessorStarted`].
+fn retire<'a>(old: &'a Task, new: &Task, budget: &SlotBudget, now: UnixTime) -> SlotStep<'a> {
+    let stop = SlotStep::Stop(old, "the new task is ready");
+    if new.replaces().cause() == ReplacementCause::Update {
+        return stop.only_if(budget.accepts(new));
+    }
+    if !new.has_failed_check() {
+        return stop.only_if(new.serves());
+    }
+    // It has the same specification, so it probably only starts slowly. A drain must not wait for ever.
+    let may_get_better = !old.has_failed_check() && now < failed_check_deadline(new, None);
+    if may_get_better { SlotStep::Poll } else { stop }
 }
 
 /// A successor that may use the room of its predecessor still starts first if it has found other room.

@@ -23,8 +23,9 @@ pub(super) struct Availability {
     /// The processes whose stop was checked.
     withdrawn: BTreeSet<usize>,
     gaps: Vec<Gap>,
-    /// The working processes that a broken version has replaced, by the id and revision of the service.
-    casualties: BTreeMap<(String, u64), Vec<usize>>,
+    /// The working processes that a broken version has replaced, by the id and revision of the service, and the start
+    /// of its rollout. A user who resumes a rollout asks for another attempt.
+    casualties: BTreeMap<(String, u64, i64), Vec<usize>>,
 }
 
 /// A slot that does not serve, because the managers have stopped its process.
@@ -79,6 +80,7 @@ impl Availability {
             {
                 let was_changed = commit.proposed_at <= UnixTime::from_ns(service.revision_ns);
                 let exemption = slot_fault(process, view.now - REACTION_TIME, view)
+                    .or_else(|| history.restore(view.now - REACTION_TIME))
                     .or(was_changed.then_some(Exemption::Request))
                     .or_else(|| history.node_update(service, commit.proposed_at, view))
                     .or_else(|| history.outage(process, view.now - REACTION_TIME));
@@ -149,7 +151,8 @@ impl Availability {
         if !was_working || new.task().meta().created_at() < changed || tolerates_failures(service) {
             return;
         }
-        let casualties = self.casualties.entry((service.id.clone(), service.revision)).or_default();
+        let rollout = (service.id.clone(), service.revision, service.update_status().started_ns);
+        let casualties = self.casualties.entry(rollout).or_default();
         // The slot of a global service ends with the drain of its node, and another one has to try the version.
         let slot_has_ended = |pid: &usize| history.was_node_updated(view.world.processes[*pid].node(), changed);
         casualties.retain(|pid| !(service.is_global() && slot_has_ended(pid)));

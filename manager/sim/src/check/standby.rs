@@ -143,7 +143,11 @@ impl Standbys {
             if let Some((primary, standby)) = machines.get(&volume.node_id).zip(machines.get(&record.node_id)) {
                 let pair = RealPair { volume, record, primary, standby, now: view.now };
                 let was_reset = self.was_reset(primary, view.now) || self.was_reset(standby, view.now);
-                let has_fault = was_reset || primary.last_event.max(standby.last_event) >= since;
+                // A session can end before a report arrives whose latency is beyond the documented limit.
+                let may_have_lost_report =
+                    !standby.is_connected() && Some(view.now.since(standby.slow_until)) < pair.age();
+                let has_fault =
+                    was_reset || may_have_lost_report || primary.last_event.max(standby.last_event) >= since;
                 let exemption = has_fault.then_some(Exemption::MachineFault).or(history.election(since));
                 pair.check_claim(&claim, exemption, findings);
                 pair.check_protection(exemption, view, findings);

@@ -169,6 +169,10 @@ pub enum MachineEvent {
 pub enum Listing {
     /// The tasks that have not ended, as the managers know them.
     Tasks,
+    /// The same tasks with their health, and the state that `skep service ps` shows.
+    Health,
+    /// The revisions of each service with the results of their updates, and the image to which a rollback would return.
+    History,
     /// What the clients of each service get, and the state of its update.
     Services,
     /// The volumes on the disks.
