@@ -101,9 +101,10 @@ pub fn new_rollback(message: String, now: UnixTime) -> UpdateStatus {
     UpdateStatus { state: UpdateState::RollbackStarted.into(), started_ns: now.as_ns(), completed_ns: 0, message }
 }
 
-/// The status of an update that begins again, so that earlier failures no longer count. The planner sets its start time.
-pub fn resumed() -> UpdateStatus {
-    Rollout::Running.status(&Service::default(), "", UnixTime::EPOCH)
+/// The status of a rollout that begins again, so that earlier failures no longer count. The planner sets its start
+/// time.
+pub fn resumed(service: &Service) -> UpdateStatus {
+    UpdateStatus { started_ns: 0, ..Rollout::Running.status(service, "", UnixTime::EPOCH) }
 }
 
 /// Whether a rollout was [`resumed`], and has no start time yet.
@@ -122,17 +123,21 @@ pub fn has_failed(service: &Service, revision: &ServiceRevision) -> bool {
 
 /// Whether tasks with an earlier specification have not worked, or their last rollout has not ended.
 pub fn has_failed_before(service: &Service, spec: &ServiceSpec) -> bool {
-    last_revision_like(service, spec).is_some_and(has_not_worked)
+    service.history.iter().find(|revision| has_tasks_of(revision, spec)).is_some_and(has_not_worked)
 }
 
-/// Whether the service has had its present specification before, and the tasks have worked.
+/// Whether the service returns to a specification whose tasks have worked, after it has had other ones.
 pub fn has_worked_before(service: &Service) -> bool {
-    last_revision_like(service, service.spec()).is_some_and(|revision| !has_not_worked(revision))
+    let is_alike = |revision: &&ServiceRevision| has_tasks_of(revision, service.spec());
+    let Some(revision) = service.history.iter().skip_while(is_alike).find(is_alike) else { return false };
+    let was_tested = revision.spec.as_ref().is_some_and(|spec| {
+        spec.replicas() != Some(0) && defaults::update(spec.update.as_ref()).failure_action() != FailureAction::Continue
+    });
+    was_tested && !has_not_worked(revision)
 }
 
-fn last_revision_like<'a>(service: &'a Service, spec: &ServiceSpec) -> Option<&'a ServiceRevision> {
-    let is_alike = |other: &ServiceSpec| other.task == spec.task && other.endpoint == spec.endpoint;
-    service.history.iter().find(|revision| revision.spec.as_ref().is_some_and(is_alike))
+fn has_tasks_of(revision: &ServiceRevision, spec: &ServiceSpec) -> bool {
+    revision.spec.as_ref().is_some_and(|own| own.task == spec.task && own.endpoint == spec.endpoint)
 }
 
 fn has_not_worked(revision: &ServiceRevision) -> bool {

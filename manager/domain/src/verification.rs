@@ -121,7 +121,8 @@ pub fn is_server(service: &Service) -> bool {
 }
 
 /// Whether an early exit with 0 may be by design. It is not if the task replaces a program that keeps running, or is a
-/// canary beside one: such a new version is usually broken.
+/// canary beside one: such a new version is usually broken. One that [has worked before](rollout::has_worked_before)
+/// may exit.
 pub fn may_complete(task: &Task) -> bool {
     task.replaces.as_ref().map_or(!task.is_canary, |replaces| replaces.may_complete)
 }

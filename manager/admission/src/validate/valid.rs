@@ -60,17 +60,16 @@ fn continues_deployment(service: &Service, next: &ServiceSpec) -> bool {
 /// Whether an update is unfinished and `next` replaces no task, for example because it only scales the service. The
 /// previous specification then has to stay: otherwise a rollback would replace working tasks with the failed version.
 fn continues_update(service: &Service, next: &ServiceSpec) -> bool {
-    is_updating(service)
+    // A repeated request can arrive before the planner has begun the update.
+    let is_early_repetition = service.update_status.is_none() && !service.is_job() && service.spec() == next;
+    (is_updating(service) || is_early_repetition)
         && !replaces_tasks(service.spec(), next)
         && service.previous_spec.as_ref().is_some_and(|previous| replaces_tasks(previous, next))
 }
 
-/// Whether a rollout is unfinished and is no rollback, or may be about to begin.
+/// Whether a rollout is unfinished, and is no rollback.
 fn is_updating(service: &Service) -> bool {
-    match service.update_status {
-        None => !service.is_job(),
-        Some(_) => Rollout::of(service) != Rollout::Done && !rollout::is_rollback(service),
-    }
+    Rollout::of(service) != Rollout::Done && !rollout::is_rollback(service)
 }
 
 /// The status of the rollout after a change to `next`. `None`: the planner begins a rollout if a task is outdated.
@@ -88,7 +87,7 @@ fn status_after(service: &Service, next: &ServiceSpec) -> Option<UpdateStatus> {
     }
     let is_resumed = state == Rollout::Paused && same_meaning(spec, next);
     let may_move_tasks = spec.task().placement() != next.task().placement();
-    Some(if is_resumed || may_move_tasks { rollout::resumed() } else { status })
+    Some(if is_resumed || may_move_tasks { rollout::resumed(service) } else { status })
 }
 
 impl Valid<ServiceSpec> {

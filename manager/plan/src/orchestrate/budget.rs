@@ -1,8 +1,8 @@
 //! Limits how many slots of a service are replaced at a time, for all causes together.
 //!
 //! The limit is the `parallelism` of the update or rollback. It is 1 while a service with automatic updates has no
-//! verified task, and 0 while a failed rollout waits for a failover. Each slot has one [`SlotPhase`], which says what it
-//! takes from the budget:
+//! verified task, and 0 while a failed rollout waits for a failover. Each slot has one [`SlotPhase`], which says what
+//! it takes from the budget:
 //!
 //! | phase | the slot | counts as |
 //! |---|---|---|
@@ -173,6 +173,7 @@ impl SlotBudget {
     /// Allows no further replacement in this round.
     pub(super) fn close(&mut self) {
         (self.limit, self.unscheduled) = (0, 0);
+        // The failed slot: `all_slots_available` does not ask for the limit.
         self.verifying += 1;
     }
 

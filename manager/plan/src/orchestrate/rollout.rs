@@ -65,8 +65,7 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
     if state.is_active()
         && let Some(task) = intolerable_failure(target, slots)
     {
-        let failed_at = slots.values().filter_map(|slot| failure(target, slot)).map(|(_, at)| at).max()?;
-        return match outage::failure_cause(draft, target.service, failed_at) {
+        return match failure_cause(draft, target, slots) {
             FailureCause::Own => Some(after_failure(target, task, now)),
             FailureCause::Failover => Some(enter(target, Rollout::Running, "", now)),
             FailureCause::Undecided => {
@@ -194,6 +193,19 @@ fn blocked_task<'a>(target: &Target<'_>, slot: &Slot<'a>, now: UnixTime) -> Opti
     let task = slot.successor.or(slot.current)?;
     let is_unreported = verification::silence_deadline(target.state, target.service, task).is_some_and(|at| at <= now);
     (task.is_blocked() || is_lost(target.state, task) || is_unreported).then_some(task)
+}
+
+/// A failover excuses nothing if the restart policy allows no further attempt.
+fn failure_cause(draft: &Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> FailureCause {
+    let mut latest = UnixTime::EPOCH;
+    for slot in slots.values() {
+        match failure(target, slot) {
+            Some(_) if slot.state == SlotState::Done => return FailureCause::Own,
+            Some((_, at)) => latest = latest.max(at),
+            None => {}
+        }
+    }
+    outage::failure_cause(draft, target.service, latest)
 }
 
 /// Whether a rollout has too many failed slots, and still waits for their cause.

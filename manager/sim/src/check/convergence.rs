@@ -130,13 +130,17 @@ fn obstacle(service: &Service, history: &Disturbances, view: ClusterView<'_>) ->
         None => nodes.any(|node| suits(node)),
     };
     let has_address = task.networks.is_empty() || promised_addresses(view) <= MAX_USED_ADDRESSES;
-    let limits_restarts = task.restart().condition() == RestartCondition::None || task.restart().max_attempts != 0;
     let has_failed = |task: &Arc<Task>| task.observed().is_terminal() && task.deregistered_version == 0;
-    let may_stay_down = limits_restarts && view.state.tasks_of_service(service.id()).any(has_failed);
+    let may_stay_down = limits_restarts(service) && view.state.tasks_of_service(service.id()).any(has_failed);
     may_stay_down
         .then_some(Exemption::Policy)
         .or_else(|| history.data_fault(service, view.now, view))
         .or((!has_node || !has_address).then_some(Exemption::NoRoom))
+}
+
+fn limits_restarts(service: &Service) -> bool {
+    let policy = service.spec().task().restart();
+    policy.condition() == RestartCondition::None || policy.max_attempts != 0
 }
 
 /// The nodes on which a service with a volume may have to run.
@@ -154,7 +158,12 @@ fn cause_of_failure(
     history: &Disturbances,
     view: ClusterView<'_>,
 ) -> Option<Exemption> {
-    let was_killed = |process: &TaskProcess| process.has_ended_as(End::Killed) && process.has_ended_after(since);
+    // Otherwise, a task that is lost with its machine is only replaced.
+    let is_loss_final = limits_restarts(service);
+    let was_killed = |process: &TaskProcess| {
+        let is_killed = process.has_ended_as(End::Killed) || (is_loss_final && process.has_ended_unasked());
+        is_killed && process.has_ended_after(since)
+    };
     view.current_processes(service)
         .any(was_killed)
         .then_some(Exemption::Kill)
@@ -222,7 +231,7 @@ fn check_changes(service: &Service, history: &Disturbances, view: ClusterView<'_
 fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     let Some(service) = view.service_of(process) else { return true };
     // A service that asks for start-first keeps its task until another node has room.
-    let starts_first = service.spec().update.is_some_and(|config| config.order() == UpdateOrder::StartFirst);
+    let starts_first = update_config(service).order() == UpdateOrder::StartFirst;
     let mut slot = view.state.tasks_of_slot(service.id(), process.task().slot);
     let awaits_room = starts_first && slot.any(|task| task.observed() <= TaskState::Pending);
     !view.allows_process(process, service) && !service.is_job() && !awaits_room

@@ -64,7 +64,7 @@ struct Counts {
     /// The evaluations that have passed or were violated.
     evaluated: u64,
     exempted: BTreeMap<Exemption, u64>,
-    /// The exempted evaluations that would or could have been violations. If there are none, the exemptions may be needless.
+    /// The exempted evaluations that would or could have been violations. Without any, the exemptions may be needless.
     excused: u64,
 }
 

@@ -9,7 +9,7 @@
 //! | delay | a turn lasts for this time after its process serves or has failed |
 //! | monitor | no turn of a working process ends before some process has served for this time |
 //! | order | with stop-first, the old process has ended before the turn |
-//! | failure ratio | the failure action is taken exactly if more slots fail within monitor time or delay, or keep failing |
+//! | failure ratio | the failure action is taken exactly if more slots fail in the monitor time or delay, or loop |
 //! | failure action | a pause begins no further turn, and a rollback returns to the former image |
 
 use std::collections::BTreeMap;
@@ -416,8 +416,8 @@ impl<'a> Timeline<'a> {
         deregistration_time(self.change.since - REACTION_TIME, self.view) + exit_time
     }
 
-    /// When each slot first lost a new process within the monitor time or the delay, or began a crash loop. The earliest
-    /// is first. `margin` is added to both times.
+    /// When each slot first lost a new process within the monitor time or the delay, or began a crash loop. The
+    /// earliest is first. `margin` is added to both times.
     fn failures(&self, margin: Duration) -> Vec<UnixTime> {
         let config = &self.change.config;
         let by_slot =

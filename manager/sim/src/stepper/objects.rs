@@ -105,13 +105,26 @@ impl Stepper {
         self.must(vec![Action::put(network)]);
     }
 
-    /// Changes a service's spec as the API does.
+    /// Changes a service's spec as the API does. The change has to be valid.
     pub fn update(&mut self, id: &str, change: impl FnOnce(&mut ServiceSpec)) {
-        let Some(service) = self.state.service(ServiceId::new(id)).filter(|service| !service.removing) else { return };
+        self.try_update(id, change).unwrap();
+    }
+
+    /// For random changes, which the API may refuse while a volume is being moved.
+    pub fn update_unless_moving(&mut self, id: &str, change: impl FnOnce(&mut ServiceSpec)) {
+        let result = self.try_update(id, change);
+        assert!(result.is_ok() || self.state.moving_volumes().next().is_some(), "{result:?}");
+    }
+
+    fn try_update(&mut self, id: &str, change: impl FnOnce(&mut ServiceSpec)) -> Result<(), validate::Error> {
+        let Some(service) = self.state.service(ServiceId::new(id)).filter(|service| !service.removing) else {
+            return Ok(());
+        };
         let mut spec = service.spec.clone().unwrap();
         change(&mut spec);
-        let spec = validate::service(&self.state, spec, Some(&service)).unwrap();
+        let spec = validate::service(&self.state, spec, Some(&service))?;
         self.must(vec![Action::put(spec.update(&service, ""))]);
+        Ok(())
     }
 
     /// Removes a service, if it exists.

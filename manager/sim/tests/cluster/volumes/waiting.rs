@@ -78,7 +78,7 @@ fn take(w: &mut Stepper, op: WaitOp) {
             reserve(&mut wanted, gib);
             wanted.update = Some(UpdateConfig { parallelism: 1, ..UpdateConfig::default() });
             match w.state.find_service(&name) {
-                Ok(old) => w.update(&old.id, |spec| *spec = wanted),
+                Ok(old) => w.update_unless_moving(&old.id, |spec| *spec = wanted),
                 Err(_) => w.create(&format!("service{}", w.index), wanted).unwrap(),
             }
             w.turn(10, 5);
