@@ -12,7 +12,6 @@ use skep_proto::v1::{MovePhase, Service, Volume, VolumeMove};
 use skep_state::State;
 
 use crate::round::draft::Draft;
-use crate::services::stack_of;
 
 /// How long a failure waits for a silent primary. Its failover begins within a minute, if it begins at all.
 const MAX_SILENCE: Duration = Duration::from_secs(90);
@@ -65,5 +64,5 @@ pub(super) fn is_failing_over(volume: &Volume) -> bool {
 
 fn protected_volumes<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Volume> {
     let volumes = state.volumes_with_standby().map(Arc::as_ref);
-    volumes.filter(|volume| stack_of(service) == Some(&volume.stack))
+    volumes.filter(|volume| service.spec().annotations().stack() == Some(&volume.stack))
 }
