@@ -14,7 +14,7 @@ use skep_runtime::Mount;
 
 use crate::fixture::{Fixture, TIMEOUT};
 
-/// The most rounds. A busy host stops after `TIMEOUT / 2`.
+/// The usual number of rounds. A busy host stops after `TIMEOUT / 2`.
 const ROUNDS: u32 = 150;
 
 /// Repeatedly exchanges two names until dropped, as another container with the same volume could.
@@ -75,8 +75,10 @@ async fn mount_targets_that_change_do_not_lead_to_the_host() -> Result<()> {
     let (mut made, mut refused) = (0, 0);
     let bind = |source: &Path, target: &str| Mount::bind(source, target, false);
     let begun = Instant::now();
-    for round in 0..ROUNDS {
-        if begun.elapsed() > TIMEOUT / 2 {
+    for round in 0.. {
+        // Only an exchange within a few microseconds is refused, and the swapper may have no CPU at that time.
+        let is_enough = round >= ROUNDS || begun.elapsed() > TIMEOUT / 2;
+        if (is_enough && refused > 0) || begun.elapsed() > 2 * TIMEOUT {
             break;
         }
         let mut spec = fixture.spec(&format!("r{round}"), &["true"]);
