@@ -150,6 +150,12 @@ impl Node {
     pub fn raft_id(&self) -> Option<u64> {
         self.manager.as_ref().map(|manager| manager.raft_id)
     }
+
+    /// Since when the node sends heartbeats, or sends none. Unlike the time of its last write, this does not change
+    /// with its labels, or if a disconnected node becomes down.
+    pub fn state_since(&self) -> UnixTime {
+        self.status().since().max(self.meta().created_at())
+    }
 }
 
 impl Task {

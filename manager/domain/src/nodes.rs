@@ -182,7 +182,8 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
     let since_heartbeat = now.since(heartbeat.map_or(inputs.elected_at, |heartbeat| heartbeat.at));
     // A node that has just registered may not have sent a heartbeat to this leader. A time in the future means that
     // the manager that wrote it has a clock that is ahead.
-    let registered_at = if node_state(node) == NodeState::Ready { state_since(node) } else { node.meta().updated_at() };
+    let registered_at =
+        if node_state(node) == NodeState::Ready { node.state_since() } else { node.meta().updated_at() };
     let since_registered = draft.now.checked_since(registered_at).filter(|_| !host_reachable(node));
     let silence = since_registered.map_or(since_heartbeat, |since| since.min(since_heartbeat));
 
@@ -294,7 +295,7 @@ fn end_attachments(draft: &mut Draft<'_>, node: &Node) -> Option<Duration> {
     let view = draft.state.clone();
     let mut attachments = view.attachments_of_node(node.id()).peekable();
     attachments.peek()?;
-    let left = (state_since(node) + ATTACHMENT_TIMEOUT).since(draft.now);
+    let left = (node.state_since() + ATTACHMENT_TIMEOUT).since(draft.now);
     if !left.is_zero() {
         return Some(left);
     }
@@ -348,12 +349,6 @@ pub fn has_registered(node: &Node) -> bool {
 /// The state of a node. `Unknown`: the node has never registered.
 pub fn node_state(node: &Node) -> NodeState {
     node.status().state()
-}
-
-/// Since when a node sends heartbeats, or sends none. Unlike the time of its last write, this does not change with its
-/// labels, or if a disconnected node becomes down.
-pub fn state_since(node: &Node) -> UnixTime {
-    node.status().since().max(node.meta().created_at())
 }
 
 /// Whether the node sends no heartbeats although its host is reachable.

@@ -27,7 +27,7 @@ impl State {
         if matches!(node.status().state(), NodeState::Down | NodeState::Disconnected) {
             self.index.absent.insert(id.clone(), Arc::clone(&node));
         }
-        self.index.node_states.extend(state_since(&node).map(|since| (since, id.clone())));
+        self.index.node_states.extend(known_state_since(&node).map(|since| (since, id.clone())));
         for key in node_addresses(&node) {
             count_up(&mut self.index.attached_nodes, &key.network);
             self.set_owner(key, Owner::Node(id.clone()));
@@ -60,7 +60,7 @@ impl State {
 
     fn release_node(&mut self, id: &OwnedNodeId, old: &Node) {
         self.index.absent.remove(id);
-        if let Some(since) = state_since(old) {
+        if let Some(since) = known_state_since(old) {
             self.index.node_states.remove(&(since, id.clone()));
         }
         for key in node_keys(old) {
@@ -284,8 +284,8 @@ pub(crate) fn node_keys(node: &Node) -> [NodeKey; 4] {
     ]
 }
 
-fn state_since(node: &Node) -> Option<UnixTime> {
-    (node.status().state() != NodeState::Unknown).then(|| node.status().since().max(node.meta().created_at()))
+fn known_state_since(node: &Node) -> Option<UnixTime> {
+    (node.status().state() != NodeState::Unknown).then(|| node.state_since())
 }
 
 fn is_up(node: &Node) -> bool {

@@ -12,7 +12,7 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 
-use crate::nodes::{is_silent, node_name, node_state, state_since};
+use crate::nodes::{is_silent, node_name, node_state};
 use crate::volumes::{copy_on, users};
 
 /// A copy that lags further behind its primary takes over only if the user says so.
@@ -111,7 +111,7 @@ impl<'a> Pair<'a> {
             let records = self.volumes.iter().map(|volume| volume.meta().updated_at());
             records.chain(self.primary().map(|primary| primary.meta().updated_at())).max()?
         } else {
-            state_since(&node)
+            node.state_since()
         };
         Some(known - NOTICE_TIME)
     }

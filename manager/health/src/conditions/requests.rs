@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_domain::allocate::is_mesh;
 use skep_domain::facts::{FailedRequests, failed_requests};
-use skep_domain::nodes::{host_reachable, node_state, state_since};
+use skep_domain::nodes::{host_reachable, node_state};
 use skep_domain::routing::runs_router;
 use skep_domain::services::listed_services;
 use skep_domain::text::names;
@@ -73,7 +73,7 @@ fn outdated_balancer(state: &State, node: &Node, service: &Service) -> Option<Fi
     let is_routed = state.settings(service).http.is_some() && runs_router(state, node);
     let mut tasks = state.tasks_of_service(service.id()).filter(|task| is_available(state, task)).peekable();
     let is_entry = is_routed || service.endpoint().ports.iter().any(is_mesh);
-    if !is_entry || tasks.peek().is_none() || !tasks.all(|task| task.serving_since() > state_since(node)) {
+    if !is_entry || tasks.peek().is_none() || !tasks.all(|task| task.serving_since() > node.state_since()) {
         return None;
     }
     let message = format!(

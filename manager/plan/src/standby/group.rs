@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_common::labels::Failover;
 use skep_domain::facts::{Taint, taint};
-use skep_domain::nodes::{is_unreachable, state_since};
+use skep_domain::nodes::is_unreachable;
 use skep_domain::rollout::Rollout;
 use skep_domain::volumes::eligibility::{Ineligible, require_eligible};
 use skep_domain::volumes::group::VolumeGroup;
@@ -210,7 +210,7 @@ impl<'a> StandbyGroup<'a> {
                 (true, true) => return None,
                 (true, false) => (UnixTime::from_ns(pair.standby.chosen_ns) + COPY_BACKOFF)
                     .max(pair.content_at().unwrap_or_default() + MAX_ABSENCE),
-                (false, _) => state_since(&node) + MAX_ABSENCE,
+                (false, _) => node.state_since() + MAX_ABSENCE,
             };
             if due > now {
                 return Some(StandbyStep::Wait(Some(due)));
@@ -247,7 +247,7 @@ impl<'a> StandbyGroup<'a> {
             None => now,
             Some(_) if pair.silent_since().is_none() => return None,
             // Not from the time in the standby's report: its clock may differ by a minute.
-            Some(primary) => state_since(&primary) + MAX_ABSENCE,
+            Some(primary) => primary.state_since() + MAX_ABSENCE,
         };
         let due = lost_at.max(self.last_failure().unwrap_or_default() + FAILOVER_BACKOFF);
         if due > now {

@@ -218,7 +218,7 @@ impl State {
         self.nodes.keys().map(|id| &**id)
     }
 
-    /// When a node has last joined or changed its state.
+    /// When a node has last joined, or its heartbeats have begun or ended.
     pub fn last_node_change(&self) -> Option<UnixTime> {
         self.index.node_states.get_max().map(|(since, _)| *since)
     }
