@@ -28,7 +28,7 @@ use std::time::Duration;
 use skep_domain::crash_loop;
 use skep_domain::nodes::is_lost;
 use skep_domain::rollout::{self, Rollout};
-use skep_domain::services::slots::{Slot, SlotState, Slots};
+use skep_domain::services::slots::{Slot, SlotState, Slots, is_live};
 use skep_domain::services::target::Target;
 use skep_domain::verification::{self, is_available};
 use skep_proto::id::TaskId;
@@ -83,13 +83,7 @@ impl SlotBudget {
             && Rollout::of(service) != Rollout::Done
             && config.failure_action() != FailureAction::Continue
             && tasks().any(|task| is_available(state, task) && !task.has_failed_check() && !task.continues_work());
-        let limit = if is_canary_phase && state.settings(service).has_automatic_updates {
-            1
-        } else if config.parallelism == 0 {
-            u64::MAX
-        } else {
-            config.parallelism
-        };
+        let limit = limit(target, is_canary_phase);
         let mut budget = Self { limit, is_spec_verified, is_canary_phase, ..Self::default() };
         for slot in slots.values() {
             let phase = budget.phase_of(target, slot, now);
@@ -206,6 +200,21 @@ impl SlotBudget {
     pub(super) fn has_replacement_in_progress(&self) -> bool {
         self.verifying + self.preparing > 0
     }
+}
+
+fn limit(Target { state, service, .. }: &Target<'_>, is_canary_phase: bool) -> u64 {
+    match rollout::config(service).parallelism {
+        _ if is_canary_phase && state.settings(service).has_automatic_updates => 1,
+        0 => u64::MAX,
+        parallelism => parallelism,
+    }
+}
+
+/// Whether as many tasks as the limit allows already try the current specification, and none of them is verified.
+pub(super) fn has_enough_canaries(target: &Target<'_>) -> bool {
+    let tasks = target.state.tasks_of_service(target.service.id());
+    let new: Vec<_> = tasks.filter(|task| is_live(task) && !task.is_prepared() && !target.is_outdated(task)).collect();
+    new.len() as u64 >= limit(target, true) && !new.iter().any(|task| task.is_verified())
 }
 
 fn accepted(task: &Task) -> SlotPhase {

@@ -10,7 +10,7 @@
 //! | `Done` | a slot is outdated | `Running` |
 //! | `Blocked` | a successor has got a node, or no slot needs one any more | `Running` |
 //! | `Running` | a slot is in progress, or a blocked one is about to get room or a failover | stays |
-//! | `Running` | a blocked slot is still outdated, or all slots are blocked | `Blocked` |
+//! | `Running` | a blocked slot is still outdated, all slots are blocked, or a global service has none | `Blocked` |
 //! | `Running` | otherwise | `Done` |
 //!
 //! `max_failure_ratio` says how many failed slots are too many, and `failure_action` what follows; with `continue`, no
@@ -140,6 +140,9 @@ fn end(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> Option<
     }
     let tasks = format!("{} new {}", blocked.len(), if blocked.len() == 1 { "task" } else { "tasks" });
     let (state, details) = match (blocked.len(), failed) {
+        _ if has_no_node(target, slots) => {
+            (Rollout::Blocked, ": no suitable node; it resumes when one is available".to_owned())
+        }
         (0, 0) => (Rollout::Done, String::new()),
         (0, _) => (Rollout::Done, format!(", but {failed} of {} new tasks failed", slots.len())),
         _ if is_unfinished(target, slots, now) => {
@@ -156,7 +159,8 @@ fn outcome(target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> SlotOutcome {
     }
     if let Some(task) = blocked_task(target, slot, now) {
         let gets_replaced = target.is_outdated(task) || awaits_other_order(target, task);
-        return if gets_replaced { SlotOutcome::InProgress } else { SlotOutcome::Blocked };
+        let has_result = !gets_replaced && !slot.current.is_some_and(|task| is_being_monitored(target, task, now));
+        return if has_result { SlotOutcome::Blocked } else { SlotOutcome::InProgress };
     }
     // The tasks of a version that crashes now and then may never run all at once.
     let was_verified = |task: &Task| task.is_healthy() || task.restarts_verified_task();
@@ -173,7 +177,17 @@ fn outcome(target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> SlotOutcome {
 /// Whether a slot waits for its update, or nothing has shown that the specification works: no new task has a node.
 fn is_unfinished(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> bool {
     let are_all_blocked = !slots.is_empty() && slots.values().all(|slot| blocked_task(target, slot, now).is_some());
-    are_all_blocked || slots.values().any(|slot| needs_update(target, slot))
+    are_all_blocked || has_no_node(target, slots) || slots.values().any(|slot| needs_update(target, slot))
+}
+
+/// Whether all nodes of a global service are drained or down. The tasks that it gets later still have to be monitored.
+fn has_no_node(target: &Target<'_>, slots: &Slots<'_>) -> bool {
+    target.service.is_global() && slots.is_empty()
+}
+
+/// Whether a new task will soon be verified or fail, even if it has to leave its node afterwards.
+fn is_being_monitored(target: &Target<'_>, task: &Task, now: UnixTime) -> bool {
+    task.health() == HealthState::Monitoring && !target.is_outdated(task) && !is_unreachable(target, task, now)
 }
 
 /// Whether a slot is outdated, and has not had its turn.
@@ -190,9 +204,13 @@ fn is_outdated(target: &Target<'_>, slot: &Slot<'_>) -> bool {
 
 /// The newest task of a slot, if it has no node, or one that is down or silent for good.
 fn blocked_task<'a>(target: &Target<'_>, slot: &Slot<'a>, now: UnixTime) -> Option<&'a Task> {
-    let task = slot.successor.or(slot.current)?;
+    slot.successor.or(slot.current).filter(|task| task.is_blocked() || is_unreachable(target, task, now))
+}
+
+/// Whether the node of a task is down, or has been silent for so long that the rollout no longer waits for it.
+fn is_unreachable(target: &Target<'_>, task: &Task, now: UnixTime) -> bool {
     let is_unreported = verification::silence_deadline(target.state, target.service, task).is_some_and(|at| at <= now);
-    (task.is_blocked() || is_lost(target.state, task) || is_unreported).then_some(task)
+    is_lost(target.state, task) || is_unreported
 }
 
 /// A failover excuses nothing if the restart policy allows no further attempt.

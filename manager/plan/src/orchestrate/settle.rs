@@ -16,6 +16,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, HealthState, ReplacementCause, Service, Task, TaskChange, TaskState};
 use skep_state::State;
 
+use super::budget::has_enough_canaries;
 use super::effects::{release, stop, withdraw};
 use super::intent::is_evicted;
 use super::restart;
@@ -120,6 +121,8 @@ fn take_over<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>
         withdraw(draft, slot, task, "the old task exited before this one was scheduled");
     } else if is_update && target.is_outdated(task) {
         withdraw(draft, slot, task, OUTDATED);
+    } else if is_update && would_exceed_canaries(target, slot, task) {
+        withdraw(draft, slot, task, "the old task exited before the update reached this replica");
     } else if is_update && !task.has_images() {
         // The old version starts sooner, unless it does not work.
         if task.replaces().worked || !Rollout::of(target.service).is_active() {
@@ -131,6 +134,12 @@ fn take_over<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>
             stop(draft, slot, task, "the old task did not stop");
         }
     }
+}
+
+/// Whether the predecessor of a canary has exited before its turn, while other slots still test the new specification.
+fn would_exceed_canaries(target: &Target<'_>, slot: &Slot<'_>, task: &Task) -> bool {
+    let has_exited = slot.tasks.iter().any(|old| old.id == task.replaces().task_id && old.has_ended_by_itself());
+    task.is_canary && has_exited && has_enough_canaries(target)
 }
 
 /// Whether the successors of these tasks have to wait. They start after the last one has ended, or after a timeout.

@@ -80,7 +80,7 @@ impl Availability {
             {
                 let was_changed = commit.proposed_at <= UnixTime::from_ns(service.revision_ns);
                 let exemption = slot_fault(process, view.now - REACTION_TIME, view)
-                    .or_else(|| history.restore(view.now - REACTION_TIME))
+                    .or_else(|| history.outdated_restore(service, view.now - REACTION_TIME))
                     .or(was_changed.then_some(Exemption::Request))
                     .or_else(|| history.node_update(service, commit.proposed_at, view))
                     .or_else(|| history.outage(process, view.now - REACTION_TIME));

@@ -96,8 +96,8 @@ pub(super) fn check(history: &Disturbances, view: ClusterView<'_>, findings: &mu
             .check(Violation::NeedlessPause)
             .exempt_for(exemption.filter(|reason| is_blocked || *reason != Exemption::NoRoom))
             .exempt_for(cause_of_failure(service, began, history, view))
-            // The tasks that would explain the pause are gone.
-            .exempt_if(view.wanted(service) == 0, Exemption::Request)
+            // The tasks that show on which nodes it has failed are gone.
+            .exempt_if(view.wanted(service) == 0 && history.was_any_disk_full(began), Exemption::FullDisk)
             .require(!is_paused, service.name());
         if !is_paused {
             check_service(service, exemption, view, findings);
@@ -129,13 +129,12 @@ fn obstacle(service: &Service, history: &Disturbances, view: ClusterView<'_>) ->
         None if service.is_global() => view.allowed_nodes(service).all(suits),
         None => nodes.any(|node| suits(node)),
     };
-    let has_address = task.networks.is_empty() || promised_addresses(view) <= MAX_USED_ADDRESSES;
     let has_failed = |task: &Arc<Task>| task.observed().is_terminal() && task.deregistered_version == 0;
     let may_stay_down = limits_restarts(service) && view.state.tasks_of_service(service.id()).any(has_failed);
     may_stay_down
         .then_some(Exemption::Policy)
         .or_else(|| history.data_fault(service, view.now, view))
-        .or((!has_node || !has_address).then_some(Exemption::NoRoom))
+        .or((!has_node || !has_address(service, view)).then_some(Exemption::NoRoom))
 }
 
 fn limits_restarts(service: &Service) -> bool {
@@ -238,7 +237,7 @@ fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
 }
 
 /// Whether another task fits beside those that the node has got, and beside all that wait for their restart.
-fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
+pub(super) fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
     let spec = service.spec().task();
     let takes_room = |task: &Task| match task.observed() {
         TaskState::New | TaskState::Pending => {
@@ -252,6 +251,11 @@ fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
     used + reserved_memory(spec) <= MEMORY_BYTES
         && (!has_host_port(service) || tasks.iter().all(|task| task.host_ports.is_empty()))
         && (spec.placement().max_replicas == 0 || replicas < spec.placement().max_replicas)
+}
+
+/// Whether the network of a service, if it has one, is sure to have the addresses for another task.
+pub(super) fn has_address(service: &Service, view: ClusterView<'_>) -> bool {
+    service.spec().task().networks.is_empty() || promised_addresses(view) <= MAX_USED_ADDRESSES
 }
 
 /// The used addresses of the small network, and one for the future node of each task that has only an address.

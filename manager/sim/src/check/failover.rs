@@ -6,11 +6,12 @@ use std::time::Duration;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Volume};
 
+use super::convergence::{has_address, has_room};
 use super::history::{Disturbances, REACTION_TIME, is_fault_free};
 use super::view::{needs_room, volume_of};
 use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::script::STANDBY_LABEL;
-use crate::world::NodeMachine;
+use crate::world::{NodeMachine, TaskProcess};
 
 /// A standby takes over within this time.
 const FAILOVER_TIME: Duration = Duration::from_secs(30);
@@ -104,7 +105,8 @@ impl FencedPair {
     ) {
         let (standby, since) = (&view.world.machines[&self.standby], self.at - REACTION_TIME);
         let is_ready = self.was_in_sync && view.is_usable(&self.standby, since) && standby.reaches_peers();
-        let has_room = suits(standby, volume, view) && !users(volume, view).any(needs_room);
+        let has_switched = volume.node_id != self.primary;
+        let has_room = has_switched || (suits(standby, volume, view) && has_had_room(standby, volume, since, view));
         findings
             .check(Violation::NoStandbyFailover)
             .exempt_if(!is_ready, Exemption::MachineFault)
@@ -113,7 +115,22 @@ impl FencedPair {
             .exempt_if(history.was_node_updated(&self.standby, since), Exemption::NodeUpdate)
             .exempt_if(!has_room, Exemption::NoRoom)
             .exempt_for(history.election(since))
-            .require(volume.node_id != self.primary, &volume.id);
+            .require(has_switched, &volume.id);
+    }
+}
+
+/// Whether the services of a volume have fitted on a machine all the time since this moment.
+fn has_had_room(machine: &NodeMachine, volume: &Volume, since: UnixTime, view: ClusterView<'_>) -> bool {
+    let competing: Vec<&Service> = users(volume, view).filter(|service| needs_room(service)).collect();
+    let has_left_room = |process: &TaskProcess| process.node() == machine.name && process.has_ended_after(since);
+    match competing[..] {
+        [] => true,
+        [service] => {
+            has_room(service, &machine.name, view)
+                && has_address(service, view)
+                && !view.world.processes.iter().any(has_left_room)
+        }
+        _ => false,
     }
 }
 

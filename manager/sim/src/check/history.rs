@@ -35,6 +35,8 @@ pub(super) struct Disturbances {
     full_disks: LastTimes,
     /// By the name of the volume.
     moves: LastTimes,
+    /// By the name of the stack: a standby took over one of its volumes.
+    failovers: LastTimes,
     /// By the name of the volume: a copy was lost or set back, or the user chose among the copies. Such a fault stays
     /// open until the volume is in use again. That may need a decision of the user, which scripts need not make.
     open_data_faults: LastTimes,
@@ -46,10 +48,13 @@ pub(super) struct Disturbances {
     rebalancings: LastTimes,
     /// By the id of the service: one of its tasks had no node or no address. [`FOREVER`] while that lasts.
     blocks: LastTimes,
+    /// By the id of the service: a restore undid changes of its tasks.
+    forgotten_changes: LastTimes,
     outages: Vec<Range<UnixTime>>,
     /// When the clients last arrived at other nodes, or an outage began or ended.
     clients_changed: UnixTime,
     elected: UnixTime,
+    backed_up: UnixTime,
     restored: UnixTime,
     longest_commit: Duration,
     /// Between the managers and a machine that does not count as slow.
@@ -73,8 +78,12 @@ impl Disturbances {
                     }
                 }
             }
+            ScriptStep::Backup => self.backed_up = now,
             ScriptStep::Restore => {
                 (self.restored, self.elected) = (now, now);
+                for task in view.state.tasks().filter(|task| task.meta().updated_at() >= self.backed_up) {
+                    self.forgotten_changes.note(&task.service_id, now);
+                }
                 for name in view.world.machines.keys().flat_map(|node| volumes_on(node, view)) {
                     self.open_data_faults.note(name, now);
                 }
@@ -115,6 +124,9 @@ impl Disturbances {
             latencies.filter(|latency| *latency <= MAX_NORMAL_LATENCY).fold(self.longest_latency, Ord::max);
         for volume in view.state.moving_volumes() {
             self.moves.note(volume.name(), view.now);
+            if volume.moving.as_ref().is_some_and(|record| record.is_failover) {
+                self.failovers.note(&volume.stack, view.now);
+            }
             if volume.moving.as_ref().is_some_and(|record| record.adopt && !record.is_failover) {
                 self.open_data_faults.note(volume.name(), view.now);
             }
@@ -174,15 +186,13 @@ impl Disturbances {
     }
 
     /// A rollout tries failed tasks again after the failover of a volume in its stack.
-    pub(super) fn stack_failover(
-        &self,
-        service: &Service,
-        since: UnixTime,
-        view: ClusterView<'_>,
-    ) -> Option<Exemption> {
+    pub(super) fn stack_failover(&self, service: &Service, since: UnixTime) -> Option<Exemption> {
         let stack = service.spec().annotations().stack()?;
-        let mut volumes = view.state.volumes_with_standby().filter(|volume| volume.stack == stack);
-        volumes.any(|volume| self.moves.is_since(volume.name(), since)).then_some(Exemption::Move)
+        self.failovers.is_since(stack, since).then_some(Exemption::Move)
+    }
+
+    pub(super) fn was_any_disk_full(&self, since: UnixTime) -> bool {
+        self.full_disks.since(since).next().is_some()
     }
 
     pub(super) fn was_any_node_updated(&self, since: UnixTime) -> bool {
@@ -220,6 +230,11 @@ impl Disturbances {
 
     pub(super) fn restore(&self, since: UnixTime) -> Option<Exemption> {
         (self.restored >= since).then_some(Exemption::Restore)
+    }
+
+    /// Like [`Self::restore`], if the backup has outdated states of the tasks of this service.
+    pub(super) fn outdated_restore(&self, service: &Service, since: UnixTime) -> Option<Exemption> {
+        self.forgotten_changes.is_since(&service.id, since).then_some(Exemption::Restore)
     }
 
     pub(super) fn have_clients_changed(&self, since: UnixTime) -> bool {
@@ -290,10 +305,13 @@ fn is_in_use_again(volume: &str, fault: UnixTime, view: ClusterView<'_>) -> bool
     let uses_it = |process: &TaskProcess| {
         process.workload.volume.as_deref() == Some(volume) && view.service_of(process).is_some()
     };
+    // Each replica may have a copy of its own, which nothing uses while the service is scaled down.
+    let is_used_on = |node: &str| view.world.running().any(|process| process.node() == node && uses_it(process));
     fault < since
         && view.world.machines.values().all(|machine| is_under_control(machine, since))
         && view.state.moving_volumes().all(|record| record.name() != volume)
         && view.world.running().any(uses_it)
+        && view.state.volumes().filter(|record| record.name() == volume).all(|record| is_used_on(&record.node_id))
         && view.services().filter(|service| view.mounts(service, volume)).all(is_complete)
 }
 

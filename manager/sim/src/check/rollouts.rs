@@ -280,7 +280,7 @@ impl<'a> Timeline<'a> {
         self.history
             .disturbance(service, since, self.view)
             .or_else(|| self.history.start_failure(service, since, self.view))
-            .or_else(|| self.history.stack_failover(service, since, self.view))
+            .or_else(|| self.history.stack_failover(service, since))
             .or_else(|| self.new.iter().find_map(|process| self.history.outage(process, since)))
     }
 

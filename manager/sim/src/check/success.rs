@@ -109,12 +109,13 @@ fn broken_process_of_update<'a>(service: &'a Service, view: ClusterView<'a>) -> 
     let update = service.update_status();
     let is_its_task =
         |process: &&TaskProcess| (update.started_ns..update.completed_ns).contains(&process.task().meta().created_ns);
-    // The update of a service without slots has nothing to verify. A task that had failed before it shows no slot.
+    // The update of a service without replicas has nothing to verify. A task that had failed before it shows no slot.
     let had_slot = |task: &Task| {
         let had_ended = task.observed().is_terminal() && task.meta().updated_ns < update.started_ns;
         task.meta().created_ns < update.completed_ns && task.deregistered_version == 0 && !had_ended
     };
-    let has_slots = view.wanted(service) > 0 && view.state.tasks_of_service(service.id()).any(|task| had_slot(task));
+    let has_replicas = view.wanted(service) > 0 && view.state.tasks_of_service(service.id()).any(|task| had_slot(task));
+    let has_slots = service.is_global() || has_replicas;
     let broken = view.current_processes(service).filter(is_its_task).find(|process| process.workload.is_broken())?;
     let counts = has_slots && broken.task().spec_version == service.spec_version && !is_no_worse(broken, service, view);
     counts.then_some(broken)

@@ -417,11 +417,19 @@ fn notice_changes(state: &State, goal: Goal<'_>, step: &mut StackStep, notes: &m
         history::list(notes, &format!("{changed}; the deployment overwrote that change"));
     } else if has_other_tasks(&service, step.service_revision) {
         return Err(Halt::Replaced(changed));
+    } else if step.is_changed && service.spec().replicas() == Some(0) && !has_no_replicas(goal, name) {
+        // Nothing can show any more whether the revision works, so it must not become the target of a rollback.
+        return Err(Halt::Replaced(format!("service {name} was scaled to 0{by} during the deployment")));
     } else {
         history::list(notes, &format!("{changed}; the change was kept, so the service differs from the revision"));
     }
     step.service_revision = service.revision;
     Ok(())
+}
+
+/// Whether the revision itself asks for no replicas of a service.
+fn has_no_replicas(goal: Goal<'_>, name: &str) -> bool {
+    goal.content.services.iter().any(|service| service.name() == name && service.spec().replicas() == Some(0))
 }
 
 /// Whether the tasks of a service differ from those that it had in one of its revisions.
