@@ -98,7 +98,7 @@ fn timeout(task: &Task) -> Option<(UnixTime, HealthState)> {
 ///
 /// | the task | by design |
 /// |---|---|
-/// | ended within the monitoring period, as a server or [after a program that keeps running](may_complete) | no |
+/// | ended before it was verified, as a server or [after a program that keeps running](may_complete) | no |
 /// | is not restarted after an exit with 0 | yes |
 /// | belongs to a [server](is_server), or ran for less than [`MIN_WORK`] | no |
 /// | otherwise | yes |
@@ -106,11 +106,11 @@ fn has_done_its_work(service: &Service, task: &Task) -> bool {
     if task.observed() != TaskState::Complete {
         return false;
     }
-    let served = (task.serving_ns != 0).then(|| task.meta().updated_at().since(task.serving_since()));
-    let was_monitored = task.is_verified() || served >= Some(rollout::config(service).monitor());
-    if !was_monitored && (is_server(service) || !may_complete(task)) {
+    // The time of the report does not show that it has outlived the monitoring period: its node may have been away.
+    if !task.is_verified() && (is_server(service) || !may_complete(task)) {
         return false;
     }
+    let served = (task.serving_ns != 0).then(|| task.meta().updated_at().since(task.serving_since()));
     let is_restarted = service.spec().task().restart().condition() == RestartCondition::Any;
     !is_restarted || (!is_server(service) && served >= Some(MIN_WORK))
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use skep_proto::time::UnixTime;
+use skep_proto::time::{UnixTime, duration_ns};
 use skep_proto::v1::{LostWrites, StandbyOrder, StandbyReport};
 
 /// How long containers run without an answer of the standby. A daemon restarts in less, and a failover leaves the
@@ -19,6 +19,8 @@ pub const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
 const MARGIN: Duration = Duration::from_secs(1);
 /// The greatest age of a current copy.
 const CURRENT: Duration = Duration::from_secs(5);
+/// The time of a current copy is rounded down to this, because the managers write each changed report to their log.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How a primary changes the limit of a volume's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,10 +105,11 @@ impl StandbyLedger {
     pub fn report(&self, order: &StandbyOrder, error: &str, now: Moment) -> StandbyReport {
         let is_current = now.steady < self.current_until;
         let is_silent = order.is_fenced && now.steady >= self.granted.steady + GRANT_TIMEOUT;
+        let content_ns = self.content.map_or(0, UnixTime::as_ns);
         StandbyReport {
             id: order.id.clone(),
             is_current,
-            content_ns: self.content.filter(|_| !is_current).map_or(0, UnixTime::as_ns),
+            content_ns: if is_current { content_ns - content_ns % duration_ns(REPORT_INTERVAL) } else { content_ns },
             epoch: self.epoch,
             silent_ns: if is_silent { self.granted.unix.as_ns() } else { 0 },
             error: if is_current { String::new() } else { error.to_owned() },

@@ -103,16 +103,12 @@ impl<'a> Pair<'a> {
     /// A time before which the copy has all writes. `None`: it is not complete.
     pub fn content_at(&self) -> Option<UnixTime> {
         let node = self.node()?;
-        if !self.report.is_current {
+        if !self.report.is_current || !is_reachable(&node) {
             return (self.report.content_ns != 0).then(|| UnixTime::from_ns(self.report.content_ns));
         }
-        // The report has no time. It was true until shortly before the standby fell silent, or else it still is.
-        let known = if is_reachable(&node) {
-            let records = self.volumes.iter().map(|volume| volume.meta().updated_at());
-            records.chain(self.primary().map(|primary| primary.meta().updated_at())).max()?
-        } else {
-            node.state_since()
-        };
+        // The reported time is rounded down. The copy is still current, so it was at the last change of these records.
+        let records = self.volumes.iter().map(|volume| volume.meta().updated_at());
+        let known = records.chain(self.primary().map(|primary| primary.meta().updated_at())).max()?;
         Some(known - NOTICE_TIME)
     }
 

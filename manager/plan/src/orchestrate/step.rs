@@ -104,14 +104,14 @@ fn stage<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &SlotBudget) -> SlotS
         };
     };
     let obsolete = |reason| SlotStage::SuccessorObsolete { new, reason };
-    if new.replaces().cause() == ReplacementCause::Update {
-        if target.is_outdated(new) {
-            return obsolete(OUTDATED);
-        }
-        // A paused rollout waits for the user, and must not keep the slot from other replacements.
-        if Rollout::of(target.service) == Rollout::Paused && intent.is_some() && !budget.accepts(new) {
-            return obsolete("the old task must move to another node");
-        }
+    let is_update = new.replaces().cause() == ReplacementCause::Update;
+    // After a rollback, the old task may be current again while its successor is not.
+    if target.is_outdated(new) && (is_update || !target.is_outdated(old)) {
+        return obsolete(OUTDATED);
+    }
+    // A paused rollout waits for the user, and must not keep the slot from other replacements.
+    if is_update && Rollout::of(target.service) == Rollout::Paused && intent.is_some() && !budget.accepts(new) {
+        return obsolete("the old task must move to another node");
     }
     if !new.is_prepared() {
         return SlotStage::SuccessorStarted { old, new };

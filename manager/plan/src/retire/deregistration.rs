@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_domain::nodes::{is_lost, node_state};
 use skep_domain::round::dirty::Straggler;
-use skep_domain::round::draft::{Draft, Reason};
+use skep_domain::round::draft::{Draft, PROVISIONAL, Reason};
 use skep_domain::round::inputs::Inputs;
 use skep_domain::routing::runs_router;
 use skep_domain::volumes::follows_data;
@@ -39,9 +39,10 @@ pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task, reason: &'static str) {
         return;
     }
     draft.explain(task.id(), Reason { text: reason, predecessor: None });
-    let has_traffic = task.observed() == TaskState::Running && !task.networks.is_empty();
+    // A task that starts may become ready before this change is committed.
+    let may_have_traffic = task.occupies_node() && !task.is_prepared() && !task.networks.is_empty();
     let mut change = TaskChange { id: task.id.clone(), deregister: true, ..TaskChange::default() };
-    if !has_traffic || is_lost(&draft.state, task) {
+    if !may_have_traffic || is_lost(&draft.state, task) {
         change.desired_state = Some(TaskState::Shutdown.into());
     }
     if task.observed() < TaskState::Assigned {
@@ -61,7 +62,8 @@ pub(crate) fn advance(draft: &mut Draft<'_>, balancers: &mut Balancers, inputs: 
     let (busy, mut earlier) = (OnceCell::new(), std::mem::take(&mut balancers.stragglers));
     for task in view.deregistered_tasks() {
         let deadline = task.deregistered_at() + ACKNOWLEDGE_TIMEOUT;
-        let idle = task.observed() != TaskState::Running || is_lost(&view, task);
+        let may_still_start = task.occupies_node() && task.deregistered_version == PROVISIONAL;
+        let idle = (task.observed() != TaskState::Running && !may_still_start) || is_lost(&view, task);
         let is_removed = idle || draft.now >= deadline || {
             task.networks.iter().all(|network| {
                 let (id, generation) = (network.network_id(), task.deregistered_version);

@@ -126,7 +126,7 @@ fn obstacle(service: &Service, history: &Disturbances, view: ClusterView<'_>) ->
     let mut nodes = view.world.machines.keys();
     let has_node = match volume_of(task) {
         Some(_) => nodes_for_volume(service, view).all(suits) && !has_limited_sharer(service, view),
-        None if service.is_global() => view.allowed_nodes(service).all(suits),
+        None if service.is_global() => view.wanted(service) > 0 && view.allowed_nodes(service).all(suits),
         None => nodes.any(|node| suits(node)),
     };
     let has_failed = |task: &Arc<Task>| task.observed().is_terminal() && task.deregistered_version == 0;

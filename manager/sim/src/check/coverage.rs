@@ -41,6 +41,8 @@ pub(crate) enum Exemption {
     Move,
     /// A rollout decided about the slot.
     Rollout,
+    /// The service was changed while some slots had no working task, or had two tasks.
+    Unconverged,
     /// A task may have lacked a node, memory, a port or an address.
     NoRoom,
     /// A task failed, and the user's policy tolerates that or forbids a restart.

@@ -154,8 +154,10 @@ impl Revision {
         if let Some(change) = &mut self.change {
             let is_by_policy = service.failed_revision == self.number;
             let outcome = if is_by_policy { ChangeResult::RolledBack } else { ChangeResult::Unfinished };
-            if is_by_policy && change.was_converged {
-                findings.check(Violation::FailureAction).exempt_for(history.restore(change.since)).require(
+            if is_by_policy {
+                let exemption =
+                    history.restore(change.since).or((!change.was_converged).then_some(Exemption::Unconverged));
+                findings.check(Violation::FailureAction).exempt_for(exemption).require(
                     image_of(service) == change.former_image,
                     format_args!("{} does not return to {}", service.name(), change.former_image),
                 );
@@ -173,7 +175,9 @@ impl Revision {
 impl ImageChange {
     fn new(service: &Service, former_image: String, view: ClusterView<'_>) -> Self {
         let is_old = |process: &TaskProcess| {
-            process.runs() && process.task().service_id == service.id && process.workload.image() != image_of(service)
+            let is_given_up = !view.world.machines[process.node()].is_connected() && !view.is_in_service(process);
+            let has_other_image = process.workload.image() != image_of(service);
+            process.runs() && process.task().service_id == service.id && has_other_image && !is_given_up
         };
         let old = view.world.processes.iter().positions(is_old).collect_vec();
         let works = |pid: &usize| {
@@ -370,8 +374,11 @@ impl<'a> Timeline<'a> {
     fn check_pace(&self, step: impl std::fmt::Display, turns: usize, findings: &mut CheckResults) {
         let ImageChange { service, since, was_converged, has_lacked_room, .. } = self.change;
         let fails_at_most_once = self.fails_only_by_exit() && self.program() != Behaviour::CrashesLate;
-        if !was_converged || !fails_at_most_once || !service.yields_to.is_empty() {
+        if !fails_at_most_once || !service.yields_to.is_empty() {
             return;
+        }
+        if !was_converged {
+            return findings.check(Violation::SlowRollout).skip(Exemption::Unconverged);
         }
         let Some(deadline) = self.deadline(turns) else { return };
         let was_killed = |process: &TaskProcess| process.has_ended_as(End::Killed) && process.has_ended_after(*since);
@@ -442,11 +449,12 @@ impl<'a> Timeline<'a> {
     /// Checks that the failure action was taken if too many slots failed, and only then.
     fn check_failures(&self, outcome: ChangeResult, findings: &mut CheckResults) {
         let ImageChange { service, config, was_converged, .. } = self.change;
-        if !was_converged || !self.fails_only_by_exit() {
+        if !self.fails_only_by_exit() {
             return;
         }
         let (slack, is_enforced) = (self.history.slack(), config.failure_action() != FailureAction::Continue);
-        let exemption = self.disturbance().or(self.late_verification());
+        let unconverged = (!was_converged).then_some(Exemption::Unconverged);
+        let exemption = unconverged.or(self.disturbance()).or(self.late_verification());
         let certain = self.failures(Duration::ZERO);
         if matches!(outcome, ChangeResult::Paused | ChangeResult::RolledBack) {
             // The verification waits for a heartbeat.
@@ -486,11 +494,12 @@ impl<'a> Timeline<'a> {
             (Behaviour::Closed, Some(first)) if is_enforced && first.workload.is_broken() => first.started + START_TIME,
             _ => return,
         };
-        if *was_converged && service.yields_to.is_empty() {
+        if service.yields_to.is_empty() {
             let old = self.change.old.iter().map(|pid| &self.view.world.processes[*pid]);
             let has_lost_process = old.chain(self.new.iter().copied()).any(TaskProcess::has_ended_unasked);
             findings
                 .check(Violation::LateDetection)
+                .exempt_if(!was_converged, Exemption::Unconverged)
                 .exempt_for(self.disturbance())
                 .exempt_if(*has_lacked_room, Exemption::NoRoom)
                 .exempt_if(has_lost_process, Exemption::Kill)

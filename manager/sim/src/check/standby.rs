@@ -9,7 +9,7 @@ use skep_proto::id::VolumeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{LostWrites, MovePhase, Standby, StandbyView, Volume, VolumeMove};
 
-use super::history::Disturbances;
+use super::history::{Disturbances, is_fault_free};
 use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::managers;
 use crate::script::{MachineEvent, ScriptStep};
@@ -30,6 +30,8 @@ pub(super) struct Standbys {
     /// By node: when its disk last returned to a snapshot, which may lack the epoch.
     resets: BTreeMap<String, UnixTime>,
     last_restore: UnixTime,
+    /// The nodes of which the managers know only what their backup says.
+    unheard: BTreeSet<String>,
 }
 
 /// The copy of a former primary, as long as it has the name of the volume.
@@ -46,7 +48,10 @@ impl Standbys {
                 self.resets.insert(node.clone(), view.now);
                 self.superseded.retain(|copy| copy.node != *node);
             }
-            ScriptStep::Restore => self.last_restore = view.now,
+            ScriptStep::Restore => {
+                self.last_restore = view.now;
+                self.unheard = view.world.machines.keys().cloned().collect();
+            }
             _ => {}
         }
     }
@@ -106,6 +111,7 @@ impl Standbys {
     }
 
     pub(super) fn check_fences(&mut self, view: ClusterView<'_>, findings: &mut CheckResults) {
+        self.unheard.retain(|node| !is_fault_free(&view.world.machines[node], view.now - LEASE_TIME));
         self.superseded.retain(|copy| copy.exists(view));
         for SupersededCopy { node, volume, .. } in &self.superseded {
             let is_fenced = view.world.machines[node].disk.lacks_lease(volume, view.now);
@@ -143,12 +149,11 @@ impl Standbys {
             if let Some((primary, standby)) = machines.get(&volume.node_id).zip(machines.get(&record.node_id)) {
                 let pair = RealPair { volume, record, primary, standby, now: view.now };
                 let was_reset = self.was_reset(primary, view.now) || self.was_reset(standby, view.now);
-                // A session can end before a report arrives whose latency is beyond the documented limit.
-                let may_have_lost_report =
-                    !standby.is_connected() && Some(view.now.since(standby.slow_until)) < pair.age();
-                let has_fault =
-                    was_reset || may_have_lost_report || primary.last_event.max(standby.last_event) >= since;
-                let exemption = has_fault.then_some(Exemption::MachineFault).or(history.election(since));
+                let has_fault = was_reset || primary.last_event.max(standby.last_event) >= since;
+                let exemption = has_fault
+                    .then_some(Exemption::MachineFault)
+                    .or(history.election(since))
+                    .or(self.unheard.contains(&standby.name).then_some(Exemption::Restore));
                 pair.check_claim(&claim, exemption, findings);
                 pair.check_protection(exemption, view, findings);
             }

@@ -130,16 +130,18 @@ fn is_no_worse(new: &TaskProcess, service: &Service, view: ClusterView<'_>) -> b
         .iter()
         .rfind(|old| old.slot() == new.slot() && old.workload.image() != new.workload.image());
     let began = service.update_status().started_at();
-    let had_stopped = |old: &TaskProcess| {
-        // The process of a lost node runs on after the managers have given it up.
-        let was_given_up = view
-            .state
-            .task(old.task().id())
-            .is_some_and(|task| task.deregistered_version != 0 && task.deregistered_at() < began);
-        was_given_up || (old.has_ended_as(End::Stopped) && (old.serves_from().is_none() || !old.has_ended_after(began)))
+    // The process of a lost node runs on after the managers have given it up.
+    let was_given_up = |process: &TaskProcess| {
+        let task = view.state.task(process.task().id());
+        task.is_some_and(|task| task.deregistered_version != 0 && task.deregistered_at() < began)
     };
-    let has_worked_beside =
-        |other: &TaskProcess| other.serves_from().is_some() && (other.runs() || other.has_ended_after(began));
+    let had_stopped = |old: &TaskProcess| {
+        was_given_up(old)
+            || (old.has_ended_as(End::Stopped) && (old.serves_from().is_none() || !old.has_ended_after(began)))
+    };
+    let has_worked_beside = |other: &TaskProcess| {
+        other.serves_from().is_some() && (other.runs() || other.has_ended_after(began)) && !was_given_up(other)
+    };
     let had_no_rival = || !view.world.processes_of(service).any(has_worked_beside);
     new.serves_from().is_none() && old.map_or_else(had_no_rival, had_stopped)
 }
