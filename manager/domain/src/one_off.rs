@@ -148,6 +148,12 @@ fn node_with_data(
     };
     let used = model.and_then(Task::node_id).map(ToOwned::to_owned);
     let reads_node = container.mounts.iter().any(|mount| mount.r#type() == MountType::Bind);
+    let has_data = container.exclusive_mounts().next().is_some();
+    let awaits_first_task = used.is_none() && service.spec().replicas() > Some(0);
+    let no_node_yet = || {
+        let hint = "try again when its first task has started, or scale it to 0";
+        Hinted::new(format!("the data of service {} has no node yet", service.name()), hint)
+    };
     match VolumeAffinity::of(state, &mounters, consumer, container, slot) {
         VolumeAffinity::Node(node_id, data) => match state.node(&node_id).filter(|_| !is_usable(&node_id)) {
             Some(node) => Err(Hinted::new(
@@ -160,14 +166,12 @@ fn node_with_data(
         VolumeAffinity::Moving(volume) => {
             Err(Hinted::new(format!("volume {volume} is being moved"), "try again afterwards"))
         }
-        // Each node has data of its own, as for a global service.
-        VolumeAffinity::Anywhere if container.exclusive_mounts().next().is_some() => Ok(used),
-        VolumeAffinity::Anywhere => Ok(used.filter(|id| reads_node && is_usable(id))),
         // The first task may get another node, and would then not see what the command has written.
-        VolumeAffinity::First(_) if used.is_none() && service.spec().replicas() > Some(0) => Err(Hinted::new(
-            format!("the data of service {} has no node yet", service.name()),
-            "try again when its first task has started, or scale it to 0",
-        )),
+        VolumeAffinity::Anywhere if has_data && awaits_first_task => Err(no_node_yet()),
+        VolumeAffinity::First(_) if awaits_first_task => Err(no_node_yet()),
+        // Each node has data of its own, as for a global service.
+        VolumeAffinity::Anywhere if has_data => Ok(used),
+        VolumeAffinity::Anywhere => Ok(used.filter(|id| reads_node && is_usable(id))),
         VolumeAffinity::First(first) => Ok(used.into_iter().chain(first.preferred).chain(first.nodes).find(is_usable)),
     }
 }

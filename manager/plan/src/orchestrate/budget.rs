@@ -274,7 +274,7 @@ fn is_of_active_rollout(target: &Target<'_>, task: &Task) -> bool {
 fn failed_in_rollout(target: &Target<'_>, slot: &Slot<'_>) -> Option<UnixTime> {
     let is_starting_otherwise = slot.successor.or(slot.current).is_some_and(|task| {
         let relocates = matches!(task.replaces().cause(), ReplacementCause::Eviction | ReplacementCause::Rebalance);
-        !task.is_ready() && (relocates || target.is_outdated(task))
+        !task.is_ready() && !task.health().is_failure() && (relocates || target.is_outdated(task))
     });
     if Rollout::of(target.service) == Rollout::Done || is_starting_otherwise {
         return None;

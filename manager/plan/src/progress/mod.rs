@@ -13,6 +13,7 @@ use skep_domain::nodes::{is_silent, node_state};
 use skep_domain::rollout::{self, Rollout};
 use skep_domain::round::slot_key::SlotKey;
 use skep_domain::services::jobs;
+use skep_domain::services::slots::is_live;
 use skep_domain::services::target::Target;
 use skep_domain::verification::{is_server, shown_state};
 use skep_proto::id::NodeId;
@@ -120,6 +121,9 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
     }
     let is_up = |id: &NodeId| state.node(id).is_none_or(|node| node_state(&node) != NodeState::Down);
     let mut progress = summary(service, &tasks, is_up, state.nodes().next().is_some());
+    if let Some(task) = last_attempt(service, &tasks, &outdated).filter(|_| progress.stopped.is_empty()) {
+        (progress.stopped, progress.converged) = (not_restarted(task), false);
+    }
     if service.is_global() && !service.is_job() && !progress.converged {
         progress.wanted += outdated_nodes(&tasks, &outdated, is_up);
     }
@@ -147,6 +151,23 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
     }
     progress.converged &= !progress.monitoring;
     progress
+}
+
+/// A new task that has failed for good beside an outdated one, which a completed rollout has therefore kept.
+fn last_attempt<'a>(service: &Service, tasks: &[&'a Task], outdated: &[&Arc<Task>]) -> Option<&'a Task> {
+    if service.is_job() || Rollout::of(service) != Rollout::Done {
+        return None;
+    }
+    let newest_beside = |old: &Task| {
+        let attempts = tasks.iter().copied().filter(|task| SlotKey::of(task) == SlotKey::of(old));
+        attempts.max_by_key(|task| task.meta().created_ns)
+    };
+    let mut attempts = outdated.iter().filter(|old| is_live(old)).filter_map(|old| newest_beside(old));
+    attempts.find(|task| restart::is_final(service, task) && restart::failed_at(service, task).is_some())
+}
+
+fn not_restarted(task: &Task) -> String {
+    format!("a task failed and the restart policy does not restart it: {}", task.error())
 }
 
 /// The tasks that may still run in slots which the service has given up.
@@ -213,9 +234,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
         (_, Some(task)) if task.observed() == TaskState::Shutdown => {
             "a task was stopped and the restart policy does not restart it".to_owned()
         }
-        (_, Some(task)) => {
-            format!("a task failed and the restart policy does not restart it: {}", task.error())
-        }
+        (_, Some(task)) => not_restarted(task),
         // Clients expect the program at its ports.
         _ if !finished.is_empty() && !service.is_job() && is_server(service) => {
             "a task with published ports exited with code 0, and the restart policy does not restart it".to_owned()

@@ -109,8 +109,10 @@ fn check_service(
     let is_forgotten = |process: &&TaskProcess| {
         !process.has_ended_as(End::Succeeded) && view.state.task(process.task().id()).is_none()
     };
-    let known = view.world.processes_of(service).filter(|process| !is_forgotten(process)).collect_vec();
-    let newest = known.into_iter().rev().unique_by(|process| process.slot());
+    let known = view.world.processes_of(service).filter(|process| !is_forgotten(process));
+    // A node without managers may restart an old task after its successor has run elsewhere.
+    let newest =
+        known.sorted_by_key(|process| process.task().meta().created_ns).rev().unique_by(|process| process.slot());
     let finished = newest.filter(has_finished);
     if serving + finished.count() < wanted {
         // Without clients, only the comparison with the former version could have shown errors.

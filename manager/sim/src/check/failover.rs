@@ -7,7 +7,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Volume};
 
 use super::convergence::{has_address, has_room};
-use super::history::{Disturbances, REACTION_TIME, is_fault_free};
+use super::history::{Disturbances, REACTION_TIME, is_fault_free, is_under_control};
 use super::view::{needs_room, volume_of};
 use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::script::STANDBY_LABEL;
@@ -106,10 +106,13 @@ impl FencedPair {
         let (standby, since) = (&view.world.machines[&self.standby], self.at - REACTION_TIME);
         let is_ready = self.was_in_sync && view.is_usable(&self.standby, since) && standby.reaches_peers();
         let has_switched = volume.node_id != self.primary;
+        // A primary gives up its fence when the quorum comes to depend on it.
+        let mut others = view.state.managers().filter(|manager| manager.id != self.primary);
+        let has_lost_other_manager = others.any(|manager| !is_under_control(&view.world.machines[&manager.id], since));
         let has_room = has_switched || (suits(standby, volume, view) && has_had_room(standby, volume, since, view));
         findings
             .check(Violation::NoStandbyFailover)
-            .exempt_if(!is_ready, Exemption::MachineFault)
+            .exempt_if(!is_ready || has_lost_other_manager, Exemption::MachineFault)
             .exempt_if(history.has_data_fault(volume.name(), since), Exemption::DataFault)
             .exempt_if(has_changed(volume, since, view), Exemption::Request)
             .exempt_if(history.was_node_updated(&self.standby, since), Exemption::NodeUpdate)

@@ -185,6 +185,8 @@ impl ImageChange {
             process.workload.program.is_healthy()
                 && process.serves(view.now - process.probe_time() - REACTION_TIME)
                 && view.is_in_service(process)
+                // The slot of a global service ends with its node, and is not updated.
+                && (!service.is_global() || view.allows(service.spec().task(), process.node()))
         };
         let slots = view.wanted(service);
         let tasks = view.state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal());

@@ -43,7 +43,9 @@ impl Safety {
             }
             ScriptStep::Restore => {
                 let is_known = |process: &TaskProcess| {
-                    view.state.task(process.task().id()).is_some_and(|task| task.occupies_node() && !task.is_prepared())
+                    let task = view.state.task(process.task().id());
+                    let has_its_addresses = task.as_ref().is_some_and(|task| task.networks == process.task().networks);
+                    has_its_addresses && task.is_some_and(|task| task.occupies_node() && !task.is_prepared())
                 };
                 self.forgotten.extend(view.world.processes.iter().positions(|process| !is_known(process)));
                 self.first_after_restore = view.world.processes.len();
@@ -201,12 +203,13 @@ impl Safety {
             .is_some_and(|(at, end)| end == End::Stopped && at < new.started && !self.is_reported_lost(last, at, view));
         // Managers learn of starts, and not of each write. So they can't notice a reset to a moment of the last run.
         let writes = if was_stopped && !history.was_reset(volume, last.started) { 2 } else { 1 };
-        // The managers have placed it as one of several replicas, and have yet to stop it.
+        // The managers have placed it as one of several replicas, and its node does not know yet that it has to stop.
         let is_overtaken = is_single
             && new.slot() != last.slot()
             && service.is_some_and(|service| {
                 let changed = UnixTime::from_ns(service.revision_ns);
-                new.task().meta().created_at() < changed && view.now < changed + history.slack()
+                let is_stopped_soon = !view.is_in_service(new) || view.now < changed + history.slack();
+                new.task().meta().created_at() < changed && is_stopped_soon
             });
         let has_writes = new.initial_content.get(&pid).is_some_and(|found| *found >= writes);
         let is_empty = new.initial_content.is_empty();

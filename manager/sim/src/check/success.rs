@@ -136,8 +136,8 @@ fn is_no_worse(new: &TaskProcess, service: &Service, view: ClusterView<'_>) -> b
         task.is_some_and(|task| task.deregistered_version != 0 && task.deregistered_at() < began)
     };
     let had_stopped = |old: &TaskProcess| {
-        was_given_up(old)
-            || (old.has_ended_as(End::Stopped) && (old.serves_from().is_none() || !old.has_ended_after(began)))
+        let had_ended = !old.runs() && !old.has_ended_after(began);
+        was_given_up(old) || had_ended || (old.has_ended_as(End::Stopped) && old.serves_from().is_none())
     };
     let has_worked_beside = |other: &TaskProcess| {
         other.serves_from().is_some() && (other.runs() || other.has_ended_after(began)) && !was_given_up(other)
