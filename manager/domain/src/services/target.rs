@@ -82,6 +82,7 @@ impl<'a> Target<'a> {
         let is_candidate = task.spec_version != self.service.spec_version && task.slot != 0 && !task.job;
         is_candidate
             && !self.service.former_placements.is_empty()
+            && self.state.spec_of(task).is_none_or(|own| own.placement() != self.service.spec().task().placement())
             && self.state.node_of(task).is_some_and(|node| {
                 let mut former = self.service.former_placements.iter();
                 self.class.check(&node).is_err() && former.any(|placement| Class::of(placement).check(&node).is_ok())

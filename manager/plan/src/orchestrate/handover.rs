@@ -6,6 +6,7 @@
 
 use skep_domain::nodes::is_lost;
 use skep_domain::round::draft::Draft;
+use skep_domain::services::stack_of;
 use skep_domain::volumes::written;
 use skep_proto::id::StackId;
 use skep_proto::v1::Service;
@@ -29,10 +30,14 @@ pub fn is_in_progress(state: &State, service: &Service) -> bool {
     stack.is_some_and(|stack| stack.deploying().is_some())
 }
 
-/// Whether the service to which one yields can write to its data.
+/// Whether the service to which one yields can write to its data. A job without a schedule yields to the job that
+/// replaces it, so any service of its stack may have got its data meanwhile.
 fn is_taken(state: &State, service: &Service) -> bool {
     let own: Vec<&str> = written(service.spec().task().container()).collect();
-    state.services().filter(|other| other.name() == service.yields_to).any(|other| {
+    let is_replaced_job = service.is_job() && state.settings(service).schedule.is_none();
+    let is_sibling = |other: &Service| other.id != service.id && stack_of(other) == stack_of(service);
+    let may_have_data = |other: &Service| other.name() == service.yields_to || (is_replaced_job && is_sibling(other));
+    state.services().filter(|other| may_have_data(other)).any(|other| {
         let wanted = |data: &str| !other.removing && written(other.spec().task().container()).any(|its| its == data);
         own.iter().any(|data| wanted(data) || has_writing_task(state, other, data))
     })

@@ -245,7 +245,9 @@ pub(super) fn awaits_other_order(target: &Target<'_>, new: &Task) -> bool {
 /// run on one node.
 fn may_stop_first(target: &Target<'_>) -> bool {
     let Target { state, service, .. } = *target;
-    state.task_totals(service.id()).ready > 1
+    // The totals still include the tasks that a scale-down stops in this round.
+    let has_other_replicas = state.task_totals(service.id()).ready > 1 && service.spec().replicas() != Some(1);
+    has_other_replicas
         || state.settings(service).has_automatic_updates
         || host_ports::in_spec(service).next().is_some()
         || service.spec().task().placement().max_replicas != 0

@@ -161,6 +161,7 @@ impl Availability {
         let is_restart = old.has_ended_as(End::Killed);
         findings
             .check(if is_restart { Violation::BrokenRestart } else { Violation::BrokenVersionSpreads })
+            .exempt_if(is_restart && history.was_blocked(service, changed), Exemption::NoRoom)
             .exempt_for(history.masked_errors(service, view))
             .exempt_for(machine_fault(service, changed - REACTION_TIME, view))
             .require(

@@ -134,7 +134,15 @@ fn obstacle(service: &Service, history: &Disturbances, view: ClusterView<'_>) ->
     may_stay_down
         .then_some(Exemption::Policy)
         .or_else(|| history.data_fault(service, view.now, view))
+        .or(has_ambiguous_volume(service, view).then_some(Exemption::DataFault))
         .or((!has_node || !has_address(service, view)).then_some(Exemption::NoRoom))
+}
+
+/// Whether a new service with one replica finds its volume on several nodes, so that the user has to choose.
+fn has_ambiguous_volume(service: &Service, view: ClusterView<'_>) -> bool {
+    let Some(name) = volume_of(service.spec().task()) else { return false };
+    let holders = view.world.machines.values().filter(|machine| machine.disk.volumes.contains_key(name));
+    view.wanted(service) == 1 && view.world.processes_of(service).next().is_none() && holders.count() > 1
 }
 
 fn limits_restarts(service: &Service) -> bool {
@@ -220,7 +228,9 @@ fn check_changes(service: &Service, history: &Disturbances, view: ClusterView<'_
             .require(!is_updating && !service.rebalancing, format_args!("the replacement of the tasks of {name}"));
     } else {
         let volume = volume_of(service.spec().task());
-        let mut heirs = view.services().filter(|other| other.name() == service.yields_to);
+        let is_heir =
+            |other: &&Service| other.name() == service.yields_to || (service.is_job() && other.id != service.id);
+        let mut heirs = view.services().filter(is_heir);
         let is_taken = heirs.any(|other| volume.is_some_and(|volume| view.mounts(other, volume)));
         findings.check(Violation::Endless).require(is_taken, format_args!("the handover of {name}"));
     }

@@ -138,6 +138,8 @@ impl EndedProcess {
             .or(has_to_leave.then_some(Exemption::NodeUpdate))
             .or(self.has_withdrawn_attempt.then_some(Exemption::Rollout))
             .or_else(|| slot_fault(old, since, view))
+            // The backup has the failures from before this series.
+            .or_else(|| history.outdated_restore(service, since - STABLE_RUN))
             .or_else(|| history.operation(service, since, view))
             .or_else(|| history.start_failure(service, since, view))
     }

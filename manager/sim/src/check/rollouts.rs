@@ -526,9 +526,10 @@ impl<'a> Timeline<'a> {
     fn check_completion(&self, findings: &mut CheckResults) {
         let ImageChange { service, config, since, .. } = self.change;
         let has_failed_in = |process: &TaskProcess| {
-            self.new
-                .iter()
-                .any(|new| new.slot() == process.slot() && (new.has_ended_unasked() || !self.fails_only_by_exit()))
+            // After a rollback, a crash loop of its version may have begun before the change.
+            let mut failed = self.view.current_processes(service).filter(|other| other.has_ended_unasked());
+            let has_had_turn = self.new.iter().any(|new| new.slot() == process.slot());
+            has_had_turn && (!self.fails_only_by_exit() || failed.any(|other| other.slot() == process.slot()))
         };
         let mut serving = self
             .view

@@ -211,12 +211,15 @@ impl Safety {
                 let is_stopped_soon = !view.is_in_service(new) || view.now < changed + history.slack();
                 new.task().meta().created_at() < changed && is_stopped_soon
             });
+        // Without a fence, a node that has lost the managers goes on restarting its task after an adoption.
+        let is_uninformed = adopted > 0 && !view.is_in_service(new) && !view.world.machines[new.node()].is_connected();
         let has_writes = new.initial_content.get(&pid).is_some_and(|found| *found >= writes);
         let is_empty = new.initial_content.is_empty();
         for (check, holds) in [(Violation::EmptyData, !is_empty), (Violation::OlderData, is_empty || has_writes)] {
             findings
                 .check(check)
                 .exempt_if(is_overtaken, Exemption::Request)
+                .exempt_if(is_uninformed, Exemption::MachineFault)
                 .require(holds, format_args!("{new} lacks what {last} wrote to {volume}"));
         }
     }
