@@ -31,6 +31,7 @@ use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::slots::{Slot, SlotState, Slots, is_live};
 use skep_domain::services::target::Target;
 use skep_domain::verification::{self, is_available};
+use skep_domain::volumes::pair::is_reachable;
 use skep_proto::id::TaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, ReplacementCause, ReplacementOrder, Task, Wait};
@@ -214,7 +215,12 @@ fn limit(Target { state, service, .. }: &Target<'_>, is_canary_phase: bool) -> u
 pub(super) fn has_enough_canaries(target: &Target<'_>) -> bool {
     let tasks = target.state.tasks_of_service(target.service.id());
     let new: Vec<_> = tasks.filter(|task| is_live(task) && !task.is_prepared() && !target.is_outdated(task)).collect();
-    new.len() as u64 >= limit(target, true) && !new.iter().any(|task| task.is_verified())
+    let is_being_tested = |task: &Task| {
+        let reports = target.state.node_of(task).is_some_and(|node| is_reachable(&node));
+        reports && task.occupies_node() && !task.health().is_failure()
+    };
+    let canaries = new.iter().filter(|task| is_being_tested(task)).count();
+    canaries as u64 >= limit(target, true) && !new.iter().any(|task| task.is_verified())
 }
 
 fn accepted(task: &Task) -> SlotPhase {
@@ -270,11 +276,16 @@ fn is_of_active_rollout(target: &Target<'_>, task: &Task) -> bool {
 }
 
 /// When the slot failed in an unfinished rollout. It then holds up no other slot, because the failure ratio decides
-/// whether the rollout continues. But it does while it gets a task of the old version, or one on another node.
+/// whether the rollout continues. But it does while it gets a task of the old version or one on another node, and when
+/// it has only now given up its working task.
 fn failed_in_rollout(target: &Target<'_>, slot: &Slot<'_>) -> Option<UnixTime> {
     let is_starting_otherwise = slot.successor.or(slot.current).is_some_and(|task| {
-        let relocates = matches!(task.replaces().cause(), ReplacementCause::Eviction | ReplacementCause::Rebalance);
-        !task.is_ready() && !task.health().is_failure() && (relocates || target.is_outdated(task))
+        let is_new_attempt = match task.replaces().cause() {
+            ReplacementCause::Eviction | ReplacementCause::Rebalance => true,
+            ReplacementCause::Update => slot.successor.is_none() && task.replaces().worked,
+            ReplacementCause::Restart => false,
+        };
+        !task.is_ready() && !task.health().is_failure() && (is_new_attempt || target.is_outdated(task))
     });
     if Rollout::of(target.service) == Rollout::Done || is_starting_otherwise {
         return None;

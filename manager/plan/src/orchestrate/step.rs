@@ -38,7 +38,7 @@ use skep_domain::verification::{failed_check_deadline, is_available};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Task, UpdateOrder, Wait};
 
-use super::budget::{SlotBudget, failure};
+use super::budget::{SlotBudget, failure, has_enough_canaries};
 use super::effects::NewTask;
 use super::intent::Intent;
 use super::restart;
@@ -270,8 +270,12 @@ fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut
         (_, ReplacementCause::Update) => SlotStep::Stop(old, OUTDATED),
         _ => SlotStep::Stop(old, EVICTED),
     };
-    // A slot that does not serve has counted as verifying since it got its successor.
-    step.only_if(!old_serves || budget.try_replace(order))
+    if old_serves {
+        return step.only_if(budget.try_replace(order));
+    }
+    // This slot has had its turn already. But other slots have gone ahead if its successor had to wait for room.
+    let may_be_overtaken = new.is_canary && !old.occupies_node();
+    step.only_if(!(may_be_overtaken && has_enough_canaries(target)))
 }
 
 /// The step in [`SlotStage::SuccessorStarted`].

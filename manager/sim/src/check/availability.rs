@@ -161,7 +161,6 @@ impl Availability {
         let is_restart = old.has_ended_as(End::Killed);
         findings
             .check(if is_restart { Violation::BrokenRestart } else { Violation::BrokenVersionSpreads })
-            .exempt_if(is_restart && history.was_blocked(service, changed), Exemption::NoRoom)
             .exempt_for(history.masked_errors(service, view))
             .exempt_for(machine_fault(service, changed - REACTION_TIME, view))
             .require(
@@ -278,7 +277,7 @@ pub(super) fn check_failover(history: &Disturbances, view: ClusterView<'_>, find
         |task: &Task| task.slot != 0 && view.state.spec_of(task).is_some_and(|spec| spec.container().mounts.is_empty());
     for machine in view.world.machines.values().filter(|machine| machine.is_unreachable && machine.last_event < since) {
         let mut tasks = view.state.tasks().filter(|task| task.node_id == machine.name);
-        let waiting = tasks.find(|task| !is_withdrawn(task) && is_movable(task));
+        let waiting = tasks.find(|task| !is_withdrawn(task) && !task.observed().is_terminal() && is_movable(task));
         findings
             .check(Violation::NoFailover)
             .exempt_for(history.election(since))

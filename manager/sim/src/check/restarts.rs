@@ -91,7 +91,11 @@ impl EndedProcess {
         let old = &view.world.processes[self.pid];
         let Some(service) = view.service_of(old).filter(|service| service.yields_to.is_empty()) else { return false };
         self.has_lacked_room |= view.state.tasks_of_slot(service.id(), old.task().slot).any(|task| task.is_blocked());
-        let next = view.world.processes[self.pid + 1..].iter().find(|process| process.slot() == old.slot());
+        // A node without managers may restart an earlier task of the slot.
+        let is_next = |new: &&TaskProcess| {
+            new.slot() == old.slot() && new.task().meta().created_ns >= old.task().meta().created_ns
+        };
+        let next = view.world.processes[self.pid + 1..].iter().find(is_next);
         let latest_start = self.at + self.pause(service) + old.workload.program.download_time() + history.slack();
         if next.is_none() && view.now <= latest_start {
             return true;
