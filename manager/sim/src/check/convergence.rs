@@ -96,8 +96,6 @@ pub(super) fn check(history: &Disturbances, view: ClusterView<'_>, findings: &mu
             .check(Violation::NeedlessPause)
             .exempt_for(exemption.filter(|reason| is_blocked || *reason != Exemption::NoRoom))
             .exempt_for(cause_of_failure(service, began, history, view))
-            // The tasks that show on which nodes it has failed are gone.
-            .exempt_if(view.wanted(service) == 0 && history.was_any_disk_full(began), Exemption::FullDisk)
             .require(!is_paused, service.name());
         if !is_paused {
             check_service(service, exemption, view, findings);

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Availability, Service, Task, Volume};
+use skep_proto::v1::{Availability, Service, Task, TaskState, Volume};
 
 use super::view::{is_withdrawn, volume_of};
 use super::{ClusterView, Exemption};
@@ -33,6 +33,8 @@ pub(super) struct Disturbances {
     node_updates: LastTimes,
     /// By node.
     full_disks: LastTimes,
+    /// By the id of the service: one of its tasks was rejected by a node with a full disk. A scale-down removes it.
+    rejections: LastTimes,
     /// By the name of the volume.
     moves: LastTimes,
     /// By the name of the stack: a standby took over one of its volumes.
@@ -118,6 +120,10 @@ impl Disturbances {
         }
         for machine in view.world.machines.values().filter(|machine| machine.disk.is_full) {
             self.full_disks.note(&machine.name, view.now);
+            let tasks = view.state.tasks().filter(|task| task.node_id == machine.name);
+            for task in tasks.filter(|task| task.observed() == TaskState::Rejected && task.in_service()) {
+                self.rejections.note(&task.service_id, view.now);
+            }
         }
         let latencies = view.world.machines.values().map(|machine| machine.latency);
         self.longest_latency =
@@ -167,7 +173,8 @@ impl Disturbances {
 
     /// Anything that can have made a task of a service fail before it had a process.
     pub(super) fn start_failure(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
-        let was_full = self.full_disks.since(since).any(|node| uses_node(service, node, since, view));
+        let was_full = self.rejections.is_since(&service.id, since)
+            || self.full_disks.since(since).any(|node| uses_node(service, node, since, view));
         was_full.then_some(Exemption::FullDisk).or_else(|| self.data_fault(service, since, view))
     }
 
@@ -189,10 +196,6 @@ impl Disturbances {
     pub(super) fn stack_failover(&self, service: &Service, since: UnixTime) -> Option<Exemption> {
         let stack = service.spec().annotations().stack()?;
         self.failovers.is_since(stack, since).then_some(Exemption::Move)
-    }
-
-    pub(super) fn was_any_disk_full(&self, since: UnixTime) -> bool {
-        self.full_disks.since(since).next().is_some()
     }
 
     pub(super) fn was_any_node_updated(&self, since: UnixTime) -> bool {
