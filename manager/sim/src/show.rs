@@ -50,7 +50,7 @@ impl Trace {
 }
 
 pub(crate) fn table(table: Listing, view: ClusterView<'_>) -> Vec<String> {
-    let ClusterView { world, state, now } = view;
+    let ClusterView { world, state, now, .. } = view;
     let live_tasks = state.tasks().filter(|stored| !stored.observed().is_terminal());
     let mut lines: Vec<String> = match table {
         Listing::Tasks => live_tasks.map(|stored| task(state, stored)).collect(),

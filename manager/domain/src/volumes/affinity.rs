@@ -117,6 +117,9 @@ impl VolumeAffinity {
         if let Some(binding) = bindings.iter().find(is_moving) {
             return Self::Moving(binding.source.clone());
         }
+        let has_own_volume = bindings
+            .iter()
+            .any(|binding| binding.reach == Reach::Slot && consumer.volume(state, binding, slot).is_some());
         let mut search = AffinitySearch {
             state,
             mounters,
@@ -137,8 +140,11 @@ impl VolumeAffinity {
                 .iter()
                 .for_each(|binding| drop(search.volume(consumer, binding, slot)));
         }
-        for other in mounters.companions(state, consumer, slot) {
-            search.join(&other);
+        // A task of an earlier version stays with the volume that it mounts.
+        if !has_own_volume {
+            for other in mounters.companions(state, consumer, slot) {
+                search.join(&other);
+            }
         }
         match search.run() {
             Ok(()) => search.finish(),

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Availability, Service, Task, TaskState, Volume};
+use skep_proto::v1::{Availability, Service, Task, Volume};
 
 use super::view::{is_withdrawn, volume_of};
 use super::{ClusterView, Exemption};
@@ -33,8 +33,6 @@ pub(super) struct Disturbances {
     node_updates: LastTimes,
     /// By node.
     full_disks: LastTimes,
-    /// By the id of the service: one of its tasks was rejected by a node with a full disk. A scale-down removes it.
-    rejections: LastTimes,
     /// By the name of the volume.
     moves: LastTimes,
     /// By the name of the stack: a standby took over one of its volumes.
@@ -120,10 +118,6 @@ impl Disturbances {
         }
         for machine in view.world.machines.values().filter(|machine| machine.disk.is_full) {
             self.full_disks.note(&machine.name, view.now);
-            let tasks = view.state.tasks().filter(|task| task.node_id == machine.name);
-            for task in tasks.filter(|task| task.observed() == TaskState::Rejected && task.in_service()) {
-                self.rejections.note(&task.service_id, view.now);
-            }
         }
         let latencies = view.world.machines.values().map(|machine| machine.latency);
         self.longest_latency =
@@ -173,8 +167,7 @@ impl Disturbances {
 
     /// Anything that can have made a task of a service fail before it had a process.
     pub(super) fn start_failure(&self, service: &Service, since: UnixTime, view: ClusterView<'_>) -> Option<Exemption> {
-        let was_full = self.rejections.is_since(&service.id, since)
-            || self.full_disks.since(since).any(|node| uses_node(service, node, since, view));
+        let was_full = self.full_disks.since(since).any(|node| uses_node(service, node, since, view));
         was_full.then_some(Exemption::FullDisk).or_else(|| self.data_fault(service, since, view))
     }
 
@@ -363,7 +356,9 @@ fn has_had_task(
     };
     let mut tasks = view.state.tasks_of_service(service.id()).filter(|task| task.node_id == node);
     let mut processes = view.world.processes_of(service).filter(|process| process.node() == node);
+    let mut removed = view.removed_tasks.iter().filter(|task| task.service_id == service.id && task.node_id == node);
     tasks.any(|task| is_included(SlotId::of(task)) && is_active(task))
+        || removed.any(|task| is_included(SlotId::of(task)) && task.meta().updated_at() >= since)
         || processes.any(|process| is_included(process.slot()) && process.has_ended_after(since))
 }
 

@@ -24,7 +24,7 @@ use super::history::{Disturbances, REACTION_TIME, deregistration_time, is_under_
 use super::view::{image_of, is_rolling_back, parallelism, update_config};
 use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::script::Behaviour;
-use crate::world::{End, TaskProcess};
+use crate::world::{End, SlotId, TaskProcess};
 
 /// So many failures in a row are a crash loop.
 const CRASH_LOOP: usize = 3;
@@ -312,6 +312,7 @@ impl<'a> Timeline<'a> {
                 .require(!old.runs(), format_args!("{new} starts beside {old}"));
         }
         match stage {
+            ChangeStage::Paused(at) if self.had_released_successor(new, *at) => {}
             ChangeStage::Paused(at) => findings
                 .check(Violation::FailureAction)
                 .exempt_for(self.history.restore(*since))
@@ -324,6 +325,15 @@ impl<'a> Timeline<'a> {
             }
             ChangeStage::Active | ChangeStage::Ended => {}
         }
+    }
+
+    /// Whether the slot had got a new task before this moment, which was stopped before it had a process.
+    fn had_released_successor(&self, new: &TaskProcess, moment: UnixTime) -> bool {
+        let tasks = self.view.state.tasks().chain(self.view.removed_tasks);
+        let mut others = tasks.filter(|task| SlotId::of(task) == new.slot() && task.id != new.task().id);
+        others.any(|task| {
+            task.spec_version == new.task().spec_version && !task.withdrawn && task.meta().created_at() <= moment
+        })
     }
 
     /// Checks that a turn does not begin too early.

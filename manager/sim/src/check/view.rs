@@ -21,12 +21,13 @@ const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 pub(crate) struct ClusterView<'a> {
     pub(crate) world: &'a World,
     pub(crate) state: &'a State,
+    pub(super) removed_tasks: &'a [Arc<Task>],
     pub(crate) now: UnixTime,
 }
 
 impl<'a> ClusterView<'a> {
     pub(crate) fn new(world: &'a World, managers: &'a Managers, now: UnixTime) -> Self {
-        Self { world, state: &managers.log.state, now }
+        Self { world, state: &managers.log.state, removed_tasks: &managers.log.removed_tasks, now }
     }
 
     /// The services that the user has created, and not removed.

@@ -1,11 +1,12 @@
 //! Raft as its users see it: a log that commits proposals late, or not at all.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, Command, CommandReply};
-use skep_state::State;
+use skep_proto::v1::{Action, Command, CommandReply, Task};
+use skep_state::{State, Value};
 
 const MIN_DELAY: Duration = Duration::from_millis(5);
 
@@ -23,6 +24,8 @@ pub struct Log {
     pub(crate) refusals: u32,
     /// How often proposals were lost. Nodes then report everything again.
     pub(crate) losses: u64,
+    /// Checkers need these to explain later events, for example if a task never got a process.
+    pub(crate) removed_tasks: Vec<Arc<Task>>,
     proposals: VecDeque<Proposal>,
 }
 
@@ -97,7 +100,13 @@ impl Log {
     /// Commits a command before all proposals in progress, which were made without knowing it.
     pub(crate) fn apply(&mut self, command: &Command) -> CommandReply {
         self.index += 1;
-        self.state.apply(self.index, command).0
+        let (reply, changes) = self.state.apply(self.index, command);
+        for change in changes {
+            if let (Some(Value::Task(task)), None) = (change.old, change.new) {
+                self.removed_tasks.push(task);
+            }
+        }
+        reply
     }
 
     pub(super) fn lose_proposals(&mut self) {
