@@ -70,7 +70,7 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service, task: &Task) 
             return ControlFlow::Break(());
         }
         draft.change_task(TaskChange { verified: true, ..change });
-    } else if has_done_its_work(service, task) {
+    } else if has_done_its_work(view, service, task) {
         draft.change_task(TaskChange { health: Some(HealthState::Completed.into()), ..change });
     } else if let Some((deadline, result)) = timeout(task) {
         if deadline <= draft.now {
@@ -98,19 +98,22 @@ fn timeout(task: &Task) -> Option<(UnixTime, HealthState)> {
 ///
 /// | the task | by design |
 /// |---|---|
-/// | ended before it was verified, as a server or [after a program that keeps running](may_complete) | no |
+/// | ended within the monitoring period, as a server or [after a program that keeps running](may_complete) | no |
 /// | is not restarted after an exit with 0 | yes |
 /// | belongs to a [server](is_server), or ran for less than [`MIN_WORK`] | no |
 /// | otherwise | yes |
-fn has_done_its_work(service: &Service, task: &Task) -> bool {
+fn has_done_its_work(state: &State, service: &Service, task: &Task) -> bool {
     if task.observed() != TaskState::Complete {
         return false;
     }
-    // The time of the report does not show that it has outlived the monitoring period: its node may have been away.
-    if !task.is_verified() && (is_server(service) || !may_complete(task)) {
+    let served = (task.serving_ns != 0).then(|| task.meta().updated_at().since(task.serving_since()));
+    // The time of the report says nothing about the time of the exit if the node has been away.
+    let is_reported_promptly = state.node_of(task).is_some_and(|node| node.state_since() <= task.serving_since());
+    let has_outlived_monitor = is_reported_promptly && served >= Some(rollout::config(service).monitor());
+    let was_monitored = task.is_verified() || has_outlived_monitor;
+    if !was_monitored && (is_server(service) || !may_complete(task)) {
         return false;
     }
-    let served = (task.serving_ns != 0).then(|| task.meta().updated_at().since(task.serving_since()));
     let is_restarted = service.spec().task().restart().condition() == RestartCondition::Any;
     !is_restarted || (!is_server(service) && served >= Some(MIN_WORK))
 }

@@ -98,7 +98,7 @@ fn certificates_and_backups(families: &mut Families, state: &State, now: UnixTim
             let age = match standby.content_ns {
                 _ if standby.is_current => 0.0,
                 0 => f64::INFINITY,
-                content_ns => seconds(now.as_ns() - content_ns),
+                content_ns => seconds((now.as_ns() - content_ns).max(0)),
             };
             let help = "The age of a standby copy; 0 up to five seconds, and infinite without a complete one";
             families.gauge("skep_volume_standby_age_seconds", help).add(&labels, age);

@@ -140,7 +140,7 @@ impl VolumeAffinity {
                 .iter()
                 .for_each(|binding| drop(search.volume(consumer, binding, slot)));
         }
-        // A task of an earlier version stays with the volume that it mounts.
+        // Companions follow from the current mounts, and must not pull a task of an earlier version from its volume.
         if !has_own_volume {
             for other in mounters.companions(state, consumer, slot) {
                 search.join(&other);

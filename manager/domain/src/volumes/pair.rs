@@ -103,8 +103,13 @@ impl<'a> Pair<'a> {
     /// A time before which the copy has all writes. `None`: it is not complete.
     pub fn content_at(&self) -> Option<UnixTime> {
         let node = self.node()?;
-        if !self.report.is_current || !is_reachable(&node) {
-            return (self.report.content_ns != 0).then(|| UnixTime::from_ns(self.report.content_ns));
+        let reported = (self.report.content_ns != 0).then(|| UnixTime::from_ns(self.report.content_ns));
+        if !self.report.is_current {
+            return reported;
+        }
+        if !is_reachable(&node) {
+            // Earlier versions report no time for a current copy.
+            return reported.or(Some(node.state_since() - NOTICE_TIME));
         }
         // The reported time is rounded down. The copy is still current, so it was at the last change of these records.
         let records = self.volumes.iter().map(|volume| volume.meta().updated_at());

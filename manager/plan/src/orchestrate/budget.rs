@@ -22,6 +22,7 @@
 //! | start a new task (start-first, or the old one does not serve) | verifying < limit |
 //! | stop a task that serves (stop-first) | verifying + down < limit |
 //! | the same, in a start-first service without room | verifying + down = 0 |
+//! | start a canary whose predecessor has exited or has no node | canaries that run < limit, or one is verified |
 
 use std::time::Duration;
 

@@ -8,7 +8,7 @@
 //! | | the same, and that failover has ended | `Running`, with a new start time |
 //! | | a node can't get the image, or too many slots have failed | `Paused`, or a rollback |
 //! | `Done` | a slot is outdated | `Running` |
-//! | `Blocked` | a successor has got a node, or no slot needs one any more | `Running` |
+//! | `Blocked` | a successor or a global service has got a node, or no slot needs one any more | `Running` |
 //! | `Running` | a slot is in progress, or a blocked one is about to get room or a failover | stays |
 //! | `Running` | a blocked slot is still outdated, all slots are blocked, or a global service has none | `Blocked` |
 //! | `Running` | otherwise | `Done` |
@@ -52,7 +52,7 @@ enum SlotOutcome {
     Updated,
     /// A new task has [failed](super::restart::failed_at).
     Failed,
-    /// Its new task has no node, or one that is down or does not report.
+    /// Its newest task has no node, or one that is down or does not report. None of its tasks is being monitored.
     Blocked,
 }
 

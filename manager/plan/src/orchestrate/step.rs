@@ -21,6 +21,7 @@
 //! | | the old task is evicted, and its service is not start-first | stop the old task * |
 //! | | start-first, but it [may stop first](may_stop_first) | create a successor that may use the old task's room |
 //! | `SuccessorPrepared` | it needs that room, and no other replica serves | withdraw the successor |
+//! | | it is a canary, the old task has no node, and there are [enough canaries](has_enough_canaries) | none |
 //! | | its node has the image, and the order is start-first | start the successor * |
 //! | | its node has the image, and the order is stop-first | stop the old task * |
 //! | `SuccessorStarted` | in an update, it is [accepted](SlotBudget::accepts) | stop the old task |
@@ -28,6 +29,7 @@
 //!
 //! After a stop, [`settle`](super::settle) starts a prepared successor once the old task has ended. It also withdraws a
 //! successor that fails, so that the slot needs a successor again, and stops the old task if one exits by design.
+//! If the old task exits before its turn, a prepared canary takes over unless there are enough canaries.
 
 use skep_domain::allocate::host_ports;
 use skep_domain::nodes::{is_silent, node_state};

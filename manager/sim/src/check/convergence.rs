@@ -226,8 +226,10 @@ fn check_changes(service: &Service, history: &Disturbances, view: ClusterView<'_
             .require(!is_updating && !service.rebalancing, format_args!("the replacement of the tasks of {name}"));
     } else {
         let volume = volume_of(service.spec().task());
-        let is_heir =
-            |other: &&Service| other.name() == service.yields_to || (service.is_job() && other.id != service.id);
+        let is_replaced_job = service.is_job() && !is_scheduled(service);
+        let stack = service.spec().annotations().stack();
+        let is_sibling = |other: &Service| other.id != service.id && other.spec().annotations().stack() == stack;
+        let is_heir = |other: &&Service| other.name() == service.yields_to || (is_replaced_job && is_sibling(other));
         let mut heirs = view.services().filter(is_heir);
         let is_taken = heirs.any(|other| volume.is_some_and(|volume| view.mounts(other, volume)));
         findings.check(Violation::Endless).require(is_taken, format_args!("the handover of {name}"));

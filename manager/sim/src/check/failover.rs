@@ -107,12 +107,14 @@ impl FencedPair {
         let is_ready = self.was_in_sync && view.is_usable(&self.standby, since) && standby.reaches_peers();
         let has_switched = volume.node_id != self.primary;
         // A primary gives up its fence when the quorum comes to depend on it.
-        let mut others = view.state.managers().filter(|manager| manager.id != self.primary);
-        let has_lost_other_manager = others.any(|manager| !is_under_control(&view.world.machines[&manager.id], since));
+        let others = view.state.managers().filter(|manager| manager.id != self.primary);
+        let working = others.filter(|manager| is_under_control(&view.world.machines[&manager.id], since)).count();
+        let is_manager = view.state.managers().any(|manager| manager.id == self.primary);
+        let is_needed_for_quorum = is_manager && working <= view.state.managers().count() / 2;
         let has_room = has_switched || (suits(standby, volume, view) && has_had_room(standby, volume, since, view));
         findings
             .check(Violation::NoStandbyFailover)
-            .exempt_if(!is_ready || has_lost_other_manager, Exemption::MachineFault)
+            .exempt_if(!is_ready || is_needed_for_quorum, Exemption::MachineFault)
             .exempt_if(history.has_data_fault(volume.name(), since), Exemption::DataFault)
             .exempt_if(has_changed(volume, since, view), Exemption::Request)
             .exempt_if(history.was_node_updated(&self.standby, since), Exemption::NodeUpdate)

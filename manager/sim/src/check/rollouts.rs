@@ -312,11 +312,11 @@ impl<'a> Timeline<'a> {
                 .require(!old.runs(), format_args!("{new} starts beside {old}"));
         }
         match stage {
-            ChangeStage::Paused(at) if self.had_released_successor(new, *at) => {}
             ChangeStage::Paused(at) => findings
                 .check(Violation::FailureAction)
                 .exempt_for(self.history.restore(*since))
                 .exempt_for(self.history.node_update(service, *since, self.view).filter(|_| service.is_global()))
+                .exempt_if(self.had_released_successor(new, *at), Exemption::Rollout)
                 .require(new.task().meta().created_at() <= *at, format_args!("{new} starts during a pause")),
             ChangeStage::Active if self.fails_only_by_exit() => {
                 self.check_parallelism(new, findings);
@@ -332,7 +332,10 @@ impl<'a> Timeline<'a> {
         let tasks = self.view.state.tasks().chain(self.view.removed_tasks);
         let mut others = tasks.filter(|task| SlotId::of(task) == new.slot() && task.id != new.task().id);
         others.any(|task| {
-            task.spec_version == new.task().spec_version && !task.withdrawn && task.meta().created_at() <= moment
+            let was_released = !task.withdrawn && !task.is_prepared();
+            let had_process = self.view.world.processes.iter().any(|process| process.task().id == task.id);
+            let is_of_change = task.spec_version == new.task().spec_version && task.meta().created_at() <= moment;
+            is_of_change && was_released && !had_process
         })
     }
 

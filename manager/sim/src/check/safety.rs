@@ -203,16 +203,19 @@ impl Safety {
             .is_some_and(|(at, end)| end == End::Stopped && at < new.started && !self.is_reported_lost(last, at, view));
         // Managers learn of starts, and not of each write. So they can't notice a reset to a moment of the last run.
         let writes = if was_stopped && !history.was_reset(volume, last.started) { 2 } else { 1 };
+        let machine = &view.world.machines[new.node()];
+        let is_slow = machine.slow_until >= new.task().meta().created_at();
         // The managers have placed it as one of several replicas, and its node does not know yet that it has to stop.
         let is_overtaken = is_single
             && new.slot() != last.slot()
             && service.is_some_and(|service| {
                 let changed = UnixTime::from_ns(service.revision_ns);
-                let is_stopped_soon = !view.is_in_service(new) || view.now < changed + history.slack();
+                let is_stop_delayed = !view.is_in_service(new) && (is_slow || !machine.is_connected());
+                let is_stopped_soon = is_stop_delayed || view.now < changed + history.slack();
                 new.task().meta().created_at() < changed && is_stopped_soon
             });
-        // Without a fence, a node that has lost the managers goes on restarting its task after an adoption.
-        let is_uninformed = adopted > 0 && !view.is_in_service(new) && !view.world.machines[new.node()].is_connected();
+        // The user's adoption needs no fence, so a node that has lost the managers may go on restarting its task.
+        let is_uninformed = adopted > 0 && !view.is_in_service(new) && !machine.is_connected();
         let has_writes = new.initial_content.get(&pid).is_some_and(|found| *found >= writes);
         let is_empty = new.initial_content.is_empty();
         for (check, holds) in [(Violation::EmptyData, !is_empty), (Violation::OlderData, is_empty || has_writes)] {

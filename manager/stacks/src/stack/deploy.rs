@@ -207,7 +207,7 @@ fn take_steps(
             }
         }
     }
-    Ok(())
+    if is_rollback { Ok(()) } else { require_replicas(&batch.state, goal, &work.steps) }
 }
 
 fn verdict_of_step(state: &State, step: &StackStep, timeout: Option<Duration>, times: RoundTimes) -> ServiceVerdict {
@@ -417,9 +417,6 @@ fn notice_changes(state: &State, goal: Goal<'_>, step: &mut StackStep, notes: &m
         history::list(notes, &format!("{changed}; the deployment overwrote that change"));
     } else if has_other_tasks(&service, step.service_revision) {
         return Err(Halt::Replaced(changed));
-    } else if step.is_changed && service.spec().replicas() == Some(0) && !has_no_replicas(goal, name) {
-        // Nothing can show any more whether the revision works, so it must not become the target of a rollback.
-        return Err(Halt::Replaced(format!("service {name} was scaled to 0{by} during the deployment")));
     } else {
         history::list(notes, &format!("{changed}; the change was kept, so the service differs from the revision"));
     }
@@ -427,9 +424,16 @@ fn notice_changes(state: &State, goal: Goal<'_>, step: &mut StackStep, notes: &m
     Ok(())
 }
 
-/// Whether the revision itself asks for no replicas of a service.
-fn has_no_replicas(goal: Goal<'_>, name: &str) -> bool {
-    goal.content.services.iter().any(|service| service.name() == name && service.spec().replicas() == Some(0))
+/// A revision must not count as good because a changed service has lost the tasks that could have failed.
+fn require_replicas(state: &State, goal: Goal<'_>, steps: &[StackStep]) -> Result<(), Halt> {
+    let is_scaled_away = |step: &&StackStep| {
+        let present = state.service(ServiceId::new(&step.service_id)).and_then(|service| service.spec().replicas());
+        present == Some(0) && goal.spec_of(&step.name).is_some_and(|spec| spec.replicas() != Some(0))
+    };
+    match steps.iter().filter(|step| step.is_changed).find(is_scaled_away) {
+        Some(step) => Err(Halt::Replaced(format!("service {} was scaled to 0 during the deployment", step.name))),
+        None => Ok(()),
+    }
 }
 
 /// Whether the tasks of a service differ from those that it had in one of its revisions.
