@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_proto::id::NetworkId;
+use skep_proto::id::{NetworkId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateOrder, UpdateState};
 
@@ -140,7 +140,9 @@ fn obstacle(service: &Service, history: &Disturbances, view: ClusterView<'_>) ->
 fn has_ambiguous_volume(service: &Service, view: ClusterView<'_>) -> bool {
     let Some(name) = volume_of(service.spec().task()) else { return false };
     let holders = view.world.machines.values().filter(|machine| machine.disk.volumes.contains_key(name));
-    view.wanted(service) == 1 && view.world.processes_of(service).next().is_none() && holders.count() > 1
+    let is_new = view.wanted(service) == 1 && view.world.processes_of(service).next().is_none();
+    let is_chosen = view.state.volume(VolumeId::new(name)).is_some();
+    is_new && !is_chosen && holders.count() > 1
 }
 
 fn limits_restarts(service: &Service) -> bool {

@@ -39,6 +39,8 @@ struct EndedProcess {
     has_lacked_room: bool,
     /// Whether a task of the series has ended beside the old task of its slot. It then does not count as a restart.
     has_withdrawn_attempt: bool,
+    /// Whether the managers count more restarts than the series has. A backup brings back those of an earlier one.
+    has_earlier_restarts: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,7 +76,9 @@ impl EndedProcess {
         }
         let series = series_until(pid, view);
         let expected = expectation(service.spec().task().restart(), &series, history.slack(), findings);
+        let counted_restarts = view.state.task(process.task().id()).map_or(0, |task| task.history().restarts);
         Some(Self {
+            has_earlier_restarts: counted_restarts >= series.len() as u64,
             pid,
             at: end_of(process),
             series_start: series.last()?.task().meta().created_at(),
@@ -142,8 +146,7 @@ impl EndedProcess {
             .or(has_to_leave.then_some(Exemption::NodeUpdate))
             .or(self.has_withdrawn_attempt.then_some(Exemption::Rollout))
             .or_else(|| slot_fault(old, since, view))
-            // The backup has the failures from before this series.
-            .or_else(|| history.outdated_restore(service, since - STABLE_RUN))
+            .or_else(|| history.outdated_restore(service, since - STABLE_RUN).filter(|_| self.has_earlier_restarts))
             .or_else(|| history.operation(service, since, view))
             .or_else(|| history.start_failure(service, since, view))
     }

@@ -540,7 +540,9 @@ impl<'a> Timeline<'a> {
         let ImageChange { service, config, since, .. } = self.change;
         let has_failed_in = |process: &TaskProcess| {
             // After a rollback, a crash loop of its version may have begun before the change.
-            let mut failed = self.view.current_processes(service).filter(|other| other.has_ended_unasked());
+            let counts = |other: &TaskProcess| is_rolling_back(service) || other.task().meta().created_at() >= *since;
+            let mut failed =
+                self.view.current_processes(service).filter(|other| other.has_ended_unasked() && counts(other));
             let has_had_turn = self.new.iter().any(|new| new.slot() == process.slot());
             has_had_turn && (!self.fails_only_by_exit() || failed.any(|other| other.slot() == process.slot()))
         };

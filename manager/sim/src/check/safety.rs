@@ -215,14 +215,15 @@ impl Safety {
                 new.task().meta().created_at() < changed && is_stopped_soon
             });
         // The user's adoption needs no fence, so a node that has lost the managers may go on restarting its task.
-        let is_uninformed = adopted > 0 && !view.is_in_service(new) && !machine.is_connected();
+        let is_given_up = adopted > 0 && last.node() != new.node();
+        let is_uninformed = is_given_up && !view.is_in_service(new) && !machine.is_connected();
         let has_writes = new.initial_content.get(&pid).is_some_and(|found| *found >= writes);
         let is_empty = new.initial_content.is_empty();
         for (check, holds) in [(Violation::EmptyData, !is_empty), (Violation::OlderData, is_empty || has_writes)] {
             findings
                 .check(check)
                 .exempt_if(is_overtaken, Exemption::Request)
-                .exempt_if(is_uninformed, Exemption::MachineFault)
+                .exempt_if(is_uninformed && check == Violation::OlderData, Exemption::MachineFault)
                 .require(holds, format_args!("{new} lacks what {last} wrote to {volume}"));
         }
     }
