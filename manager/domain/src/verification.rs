@@ -8,7 +8,7 @@
 //! errors there than at the old tasks, or one of its processes is killed for memory. The successor of a healthy task
 //! does not serve while it fails a check, and has failed if that lasts.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
@@ -61,37 +61,52 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service, task: &Task) 
         return ControlFlow::Continue(());
     }
     if task.health() == HealthState::Monitoring {
-        let reporting = view.node_of(task).filter(|node| node_state(node) == NodeState::Ready && !is_silent(node));
-        let Some(node) = reporting else { return ControlFlow::Continue(()) };
-        let due = reported_at(draft, &node, task.serving_since(), rollout::config(service).monitor());
-        let heard = draft.inputs.heartbeats.get(node.id()).map(|beat| draft.now - draft.inputs.now.since(beat.at));
-        if heard < Some(due) {
-            draft.wake_at(due.max(draft.now + HEARTBEAT_POLL_INTERVAL));
-            return ControlFlow::Break(());
+        let monitored_until = task.serving_since() + rollout::config(service).monitor();
+        match confirmation(draft, view, task, task.serving_since()..monitored_until) {
+            Confirmation::Received => {}
+            Confirmation::Expected => return ControlFlow::Break(()),
+            Confirmation::NodeAway => return ControlFlow::Continue(()),
         }
         draft.change_task(TaskChange { verified: true, ..change });
     } else if has_done_its_work(view, service, task) {
         draft.change_task(TaskChange { health: Some(HealthState::Completed.into()), ..change });
-    } else if let Some((deadline, result)) = timeout(task) {
-        if deadline <= draft.now {
-            draft.change_task(TaskChange { health: Some(result.into()), ..change });
+    } else if task.health() == HealthState::Failing {
+        let time_to_recover = task.health_since()..failed_check_deadline(task, None);
+        if confirmation(draft, view, task, time_to_recover) == Confirmation::Received {
+            draft.change_task(TaskChange { health: Some(HealthState::ChecksFailed.into()), ..change });
+        }
+    } else if task.health() == HealthState::Starting && task.awaits_images() {
+        let placed_at = UnixTime::from_ns(task.replaces().placed_ns).max(task.meta().created_at());
+        if placed_at + IMAGE_TIMEOUT <= draft.now {
+            draft.change_task(TaskChange { health: Some(HealthState::ImageUnavailable.into()), ..change });
         } else {
-            draft.wake_at(deadline);
+            draft.wake_at(placed_at + IMAGE_TIMEOUT);
         }
     }
     ControlFlow::Continue(())
 }
 
-/// When a task fails unless it changes before, and its health then.
-fn timeout(task: &Task) -> Option<(UnixTime, HealthState)> {
-    match task.health() {
-        HealthState::Failing => Some((failed_check_deadline(task, None), HealthState::ChecksFailed)),
-        HealthState::Starting if task.awaits_images() => {
-            let placed_at = UnixTime::from_ns(task.replaces().placed_ns).max(task.meta().created_at());
-            Some((placed_at + IMAGE_TIMEOUT, HealthState::ImageUnavailable))
-        }
-        _ => None,
+/// Whether the stored status of a task is known to have held for a whole period.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Confirmation {
+    /// Its node has sent a heartbeat after the period.
+    Received,
+    /// Not yet. The planner is woken when the heartbeat is due.
+    Expected,
+    /// Its node does not report, so the status may be outdated.
+    NodeAway,
+}
+
+fn confirmation(draft: &mut Draft<'_>, view: &State, task: &Task, period: Range<UnixTime>) -> Confirmation {
+    let reporting = view.node_of(task).filter(|node| node_state(node) == NodeState::Ready && !is_silent(node));
+    let Some(node) = reporting else { return Confirmation::NodeAway };
+    let due = reported_at(draft, &node, period);
+    let heard = draft.inputs.heartbeats.get(node.id()).map(|beat| draft.now - draft.inputs.now.since(beat.at));
+    if heard >= Some(due) {
+        return Confirmation::Received;
     }
+    draft.wake_at(due.max(draft.now + HEARTBEAT_POLL_INTERVAL));
+    Confirmation::Expected
 }
 
 /// Whether a task has exited with 0 by design. The first row that applies decides:
@@ -217,10 +232,10 @@ fn failed_check_in_facts(state: &State, task: &Task) -> Option<(FailedCheck, Str
     Some((FailedCheck::of_status(worst.fault.status), error))
 }
 
-/// A heartbeat from this time on shows that a task has served for `monitor`. After a time without a session or without
+/// A heartbeat from this time on confirms the status of a task for a period. After a time without a session or without
 /// a leader, the reports of a node may follow its first heartbeat.
-fn reported_at(draft: &Draft<'_>, node: &Node, since: UnixTime, monitor: Duration) -> UnixTime {
-    let (end, changed_at) = (since + monitor, node.meta().updated_at());
+fn reported_at(draft: &Draft<'_>, node: &Node, period: Range<UnixTime>) -> UnixTime {
+    let (Range { start: since, end }, changed_at) = (period, node.meta().updated_at());
     let elected_at = draft.now - draft.inputs.now.since(draft.inputs.elected_at);
     let latest = end.max(node.status().since()) + MAX_REPORT_DELAY;
     let after_return = (since < changed_at).then(|| latest.min(changed_at + REPORT_DELAY));

@@ -518,6 +518,8 @@ impl<'a> Timeline<'a> {
                 .exempt_for(self.disturbance())
                 .exempt_if(*has_lacked_room, Exemption::NoRoom)
                 .exempt_if(has_lost_process, Exemption::Kill)
+                // A new leader waits for the reports of the node before it believes that a check still fails.
+                .exempt_for(first.and_then(|first| self.history.election(first.started)))
                 .require(
                     outcome != ChangeResult::Completed && self.view.now <= failed_by + self.history.slack(),
                     format_args!("{} is {outcome:?} {:.1?} late", service.name(), self.view.now.since(failed_by)),
