@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_domain::allocate::{networks_of, shortage};
 use skep_domain::volumes::{Mounters, VolumeAffinity};
 use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId, VolumeId};
-use skep_proto::v1::{NetworkAttachmentConfig, Node, PortConfig, Resources, Service, Task};
+use skep_proto::v1::{NetworkAttachmentConfig, Node, PortConfig, Resources, Service, Task, Wait};
 use skep_state::State;
 
 use super::arrivals::arrivals;
@@ -115,12 +115,12 @@ pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Boo
     bookings
 }
 
-/// The room that tasks keep during their restart delay, except for some slots.
+/// The room that tasks keep during their restart delay, or while they wait for a move, except for some slots.
 pub(super) fn bookings_of_restarts(view: &State, except: &[(&Service, u64)]) -> Bookings {
     let (mounters, mut bookings) = (Mounters::new(view), Bookings::new());
     // After its delay, a task is assigned or blocked.
-    for task in view.pending_tasks().filter(|task| task.not_before_ns != 0 && !task.is_blocked() && !task.is_prepared())
-    {
+    let keeps_room = |task: &Task| if task.is_blocked() { task.wait() == Wait::Move } else { task.not_before_ns != 0 };
+    for task in view.pending_tasks().filter(|task| keeps_room(task) && !task.is_prepared()) {
         if !is_in_slots(task, except)
             && let Some(group) = group_of(view, task)
             && let Some(booking) = Booking::of(&group)
