@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_proto::id::{NetworkId, VolumeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateOrder, UpdateState};
+use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateOrder, UpdateState, Wait};
 
 use super::history::{Disturbances, REACTION_TIME, is_fault_free};
 use super::view::{has_healthy_program, has_host_port, is_scheduled, needs_room, update_config, volume_of};
@@ -248,13 +248,16 @@ fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     !view.allows_process(process, service) && !service.is_job() && !awaits_room
 }
 
-/// Whether another task fits beside those that the node has got, and beside all that wait for their restart.
+/// Whether another task fits beside those that the node has got, and beside all that wait for their restart
+/// or for a move from or to this node.
 pub(super) fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
     let spec = service.spec().task();
+    let mut moves = view.state.moving_volumes().filter_map(|volume| volume.moving.as_ref());
+    let has_move = moves.any(|record| record.source_node_id == node || record.target_node_id == node);
+    let is_awaited =
+        |task: &Task| task.not_before() + COMMIT_TIME >= view.now || (has_move && task.wait() == Wait::Move);
     let takes_room = |task: &Task| match task.observed() {
-        TaskState::New | TaskState::Pending => {
-            task.service_id != service.id && task.not_before() + COMMIT_TIME >= view.now
-        }
+        TaskState::New | TaskState::Pending => task.service_id != service.id && is_awaited(task),
         state => task.node_id == node && state <= TaskState::Running,
     };
     let tasks: Vec<_> = view.state.tasks().filter(|task| takes_room(task)).collect();

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use skep_proto::time::{NS_PER_SECOND, UnixTime, duration};
+use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{JobRun, JobRunState, Service};
 
 use super::history::{Disturbances, REACTION_TIME};
@@ -115,9 +115,13 @@ fn check_result(
 fn disturbance(service: &Service, since: UnixTime, history: &Disturbances, view: ClusterView<'_>) -> Option<Exemption> {
     let since = since - REACTION_TIME;
     // A run goes on while its task waits for a restart.
-    let failed_since = since - duration(service.spec().task().restart().delay_ns.unwrap_or_default());
+    let has_gone_on = |number: u64| {
+        let mut runs = service.runs().runs.iter().filter(|run| run.number == number);
+        runs.any(|run| run.state() == JobRunState::Running || run.ended_ns >= since.as_ns())
+    };
     let has_failed = |process: &TaskProcess| {
-        process.end.is_some_and(|(at, end)| at >= failed_since && !matches!(end, End::Succeeded | End::Stopped))
+        let Some((at, end)) = process.end else { return false };
+        !matches!(end, End::Succeeded | End::Stopped) && (at >= since || has_gone_on(process.task().run))
     };
     // Tasks of an earlier version may still belong to a run.
     let is_former = |process: &TaskProcess| {
