@@ -72,8 +72,8 @@ impl VolumeAffinity {
     /// A constraint sends a one-off task to the node that had its data when it was requested. It must not start there
     /// after the data has left.
     fn of_one_off(state: &State, job: &Service, inputs: &mut BTreeSet<AffinityInput>) -> Self {
-        let is_later_move =
-            |record: &VolumeMove| record.phase() == MovePhase::Done && record.checked_at() >= job.meta().created_at();
+        let is_later_move = |record: &VolumeMove| record.checked_at() >= job.meta().created_at();
+        let class = Class::of(job.spec().task().placement());
         for mount in job.spec().task().container().exclusive_mounts() {
             let name = &mount.source;
             inputs.insert(AffinityInput::Volume(name.clone()));
@@ -81,7 +81,10 @@ impl VolumeAffinity {
             if volume.moving.is_some() {
                 return Self::Moving(name.clone());
             }
-            if volume.last_move.as_ref().is_some_and(is_later_move) {
+            // Only the last move is stored. If that has failed, an earlier one may have taken the volume away.
+            let is_elsewhere = state.node(volume.node_id()).is_none_or(|node| class.check(&node).is_err());
+            let later_move = volume.last_move.as_ref().filter(|record| is_later_move(record));
+            if later_move.is_some_and(|record| record.phase() == MovePhase::Done || is_elsewhere) {
                 return Self::Blocked(Hinted::new(format!("volume {name} was moved"), "run the command again"));
             }
         }
