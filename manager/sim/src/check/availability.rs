@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use skep_domain::rollout::Rollout;
+use skep_proto::id::VolumeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskState, UpdateOrder};
 
@@ -299,7 +300,13 @@ fn is_slot_needed(process: &TaskProcess, service: &Service, view: ClusterView<'_
     if has_numbered_volume && process.task().slot > view.wanted(service) as u64 {
         return false;
     }
-    let remaining = view.state.tasks_of_service(service.id()).filter(|task| !is_withdrawn(task));
+    // The last replica is the one that has the volume, also if its task has ended for good.
+    let volume = process.workload.volume.as_ref().and_then(|name| view.state.volume(VolumeId::new(name)));
+    let other_node = volume.as_ref().map(|volume| &volume.node_id).filter(|node| *node != process.node());
+    let keeps_volume =
+        |task: &Task| view.wanted(service) == 1 && task.has_ended_by_itself() && Some(&task.node_id) == other_node;
+    let tasks = view.state.tasks_of_service(service.id());
+    let remaining = tasks.filter(|task| !is_withdrawn(task) || keeps_volume(task));
     let other_slots = remaining.map(|task| SlotId::of(task)).filter(|slot| *slot != process.slot()).unique().count();
     other_slots < view.wanted(service)
 }

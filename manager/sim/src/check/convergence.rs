@@ -186,6 +186,7 @@ fn may_have_lacked_room(service: &Service, since: UnixTime, history: &Disturbanc
         !is_fault_free(machine, since - REACTION_TIME)
             || machine.disk.is_full
             || history.was_node_updated(&machine.name, since)
+            || machine.connected_since > Some(view.now - history.slack())
     };
     let suitable = view.allowed_nodes(service).filter(|node| has_room(service, node, view));
     let mut suitable = suitable.map(|node| &view.world.machines[node]);

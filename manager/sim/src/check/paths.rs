@@ -63,7 +63,7 @@ impl PathCheck {
             findings.check(Violation::RelaysDiffer).require(relay == b.relays.get(&a.id) || !is_complete, pair);
             findings.mark_if(relay.is_some() && history.current.is_some(), Mark::RelayReplaced);
             if relay != history.current.as_ref() {
-                history.current = relay.cloned();
+                let former = std::mem::replace(&mut history.current, relay.cloned());
                 history.changes.retain(|at| *at > self.last_change);
                 if history.changes.last().is_none_or(|at| view.now.since(*at) >= PROBE_INTERVAL) {
                     history.changes.push(view.now);
@@ -71,9 +71,11 @@ impl PathCheck {
                 // A node keeps an unreliable path on its relay only once it has learned of that relay.
                 let is_slow = |node: &str| view.world.machines[node].slow_until >= self.last_change;
                 let is_late = is_slow(&a.id) || is_slow(&b.id);
+                let is_overtaken =
+                    relay.or(former.as_ref()).is_some_and(|relay| may_overtake(relay, [&a.id, &b.id], view));
                 findings
                     .check(Violation::RelayFlaps)
-                    .exempt_if(is_late, Exemption::MachineFault)
+                    .exempt_if(is_late || is_overtaken, Exemption::MachineFault)
                     .require(history.changes.len() <= MAX_CHANGES, pair);
             }
         }
@@ -102,6 +104,12 @@ impl PathCheck {
             }
         }
     }
+}
+
+/// Whether the path of a relay may recover together with the direct one, and be reported as working before that.
+fn may_overtake(relay: &str, ends: [&str; 2], view: ClusterView<'_>) -> bool {
+    let is_flapping = |end: &&str| view.world.underlay.is_flapping(relay, end);
+    ends.iter().any(is_flapping) && ends.iter().any(|end| !view.world.machines[*end].latency.is_zero())
 }
 
 fn is_reliable(a: &NodeMachine, b: &NodeMachine, view: ClusterView<'_>) -> bool {

@@ -290,7 +290,7 @@ impl<'a> Timeline<'a> {
             .or_else(|| self.new.iter().find_map(|process| self.history.outage(process, since)))
     }
 
-    /// After these, the managers wait for the reports of a node before they verify its tasks.
+    /// After these, the managers wait for the reports of a node before they verify or fail its tasks.
     fn late_verification(&self) -> Option<Exemption> {
         let has_changed = |process: &&TaskProcess| {
             self.view.state.node_of(process.task()).is_some_and(|node| node.meta().updated_at() > process.started)
@@ -518,8 +518,7 @@ impl<'a> Timeline<'a> {
                 .exempt_for(self.disturbance())
                 .exempt_if(*has_lacked_room, Exemption::NoRoom)
                 .exempt_if(has_lost_process, Exemption::Kill)
-                // A new leader waits for the reports of the node before it believes that a check still fails.
-                .exempt_for(first.and_then(|first| self.history.election(first.started)))
+                .exempt_for(self.late_verification().filter(|_| first.is_some()))
                 .require(
                     outcome != ChangeResult::Completed && self.view.now <= failed_by + self.history.slack(),
                     format_args!("{} is {outcome:?} {:.1?} late", service.name(), self.view.now.since(failed_by)),

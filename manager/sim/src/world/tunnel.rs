@@ -104,6 +104,11 @@ impl Underlay {
         [self.path(a, b), self.path(b, a)].iter().all(|(state, since)| *state == PathState::Working && *since < moment)
     }
 
+    /// Whether a direction between two machines works only at times.
+    pub(crate) fn is_flapping(&self, a: &str, b: &str) -> bool {
+        [self.path(a, b), self.path(b, a)].iter().any(|(state, _)| *state == PathState::Flapping)
+    }
+
     fn path(&self, from: &str, to: &str) -> (PathState, UnixTime) {
         let found = self.paths.iter().find(|((sender, receiver), _)| sender == from && receiver == to);
         found.map_or((PathState::Working, UnixTime::EPOCH), |(_, path)| *path)
