@@ -9,6 +9,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Condition, ConditionKind as Kind, RestartCondition, Service};
 
 use super::history::{Disturbances, is_fault_free, machine_fault};
+use super::view::image_of;
 use super::{CheckResults, ClusterView, Exemption, Violation};
 use crate::managers;
 use crate::world::{End, NodeMachine, TaskProcess};
@@ -109,7 +110,12 @@ fn check_service(
     let is_forgotten = |process: &&TaskProcess| {
         !process.has_ended_as(End::Succeeded) && view.state.task(process.task().id()).is_none()
     };
-    let known = view.world.processes_of(service).filter(|process| !is_forgotten(process));
+    // The slot has kept its old task, and the service no longer has this version.
+    let is_abandoned = |process: &&TaskProcess| {
+        let was_withdrawn = view.state.task(process.task().id()).is_some_and(|task| task.withdrawn);
+        was_withdrawn && process.workload.image() != image_of(service)
+    };
+    let known = view.world.processes_of(service).filter(|process| !is_forgotten(process) && !is_abandoned(process));
     // A node without managers may restart an old task after its successor has run elsewhere.
     let newest =
         known.sorted_by_key(|process| process.task().meta().created_ns).rev().unique_by(|process| process.slot());
