@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use imbl::OrdMap;
 use parking_lot::Mutex;
@@ -124,8 +124,11 @@ impl Liveness {
     pub fn restart_timeouts(&self, now: Instant) {
         let now = self.clock(now);
         let mut known = self.known.lock();
-        let heartbeats =
-            known.heartbeats.iter().map(|(id, last)| (id.clone(), Heartbeat { at: now, ..*last })).collect();
+        let heartbeats = known
+            .heartbeats
+            .iter()
+            .map(|(id, last)| (id.clone(), Heartbeat { at: now, resumed_at: now, ..*last }))
+            .collect();
         *known = Received { heartbeats, since: now };
         let mut disconnected = self.disconnected.lock();
         *disconnected = disconnected.keys().map(|id| (id.clone(), now)).collect();
@@ -141,27 +144,28 @@ impl Liveness {
     }
 
     /// Stores heartbeats. Wakes the planner if a node acknowledged a new generation, left, or is heard for the first
-    /// time.
-    pub fn record(&self, now: Instant, beats: &[NodeBeat]) {
+    /// time. `period`: the expected time between two heartbeats of a node.
+    pub fn record(&self, now: Instant, beats: &[NodeBeat], period: Duration) {
         let now = self.clock(now);
         let mut has_news = false;
         let mut known = self.known.lock();
         for beat in beats {
             let entry = known.heartbeats.get_mut(beat.node_id());
             let before = entry.as_deref().copied();
-            let acknowledged = beat.applied_generation.max(before.map_or(0, |before| before.acknowledged));
-            let at = match before {
-                // Heartbeats may arrive in a different order than they were sent.
-                Some(before) if beat.heard => before.at.max(now),
-                Some(before) => before.at,
-                None if beat.heard || beat.left => now,
+            let mut heartbeat = match before {
+                Some(before) => before,
+                None if beat.heard || beat.left => Heartbeat { at: now, ..Heartbeat::default() },
                 // An acknowledgement alone is no heartbeat.
                 None => continue,
             };
+            if beat.heard {
+                heartbeat.receive(now, period);
+            }
+            heartbeat.acknowledged = heartbeat.acknowledged.max(beat.applied_generation);
             // Heartbeats are sent separately, and may arrive after the message that the node has left.
-            let left = beat.left || before.is_some_and(|before| before.left);
-            has_news |= before.is_none_or(|before| before.acknowledged != acknowledged || before.left != left);
-            let heartbeat = Heartbeat { at, acknowledged, left };
+            heartbeat.left |= beat.left;
+            has_news |= before
+                .is_none_or(|before| before.acknowledged != heartbeat.acknowledged || before.left != heartbeat.left);
             match entry {
                 Some(entry) => *entry = heartbeat,
                 None => _ = known.heartbeats.insert(beat.node_id().to_owned(), heartbeat),
@@ -214,7 +218,7 @@ impl Liveness {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::time::Duration;
+    use skep_domain::defaults::HEARTBEAT;
 
     use super::*;
 
@@ -235,17 +239,28 @@ mod tests {
         let start = Instant::now();
         liveness.reset(start);
         assert!(liveness.awaits(NodeId::new("a")));
-        liveness.record(start + Duration::from_secs(1), &[beat("a", 7)]);
+        liveness.record(start + Duration::from_secs(1), &[beat("a", 7)], HEARTBEAT);
         assert!(!liveness.awaits(NodeId::new("a")));
-        liveness.record(start + Duration::from_secs(2), &[beat("a", 5)]);
+        liveness.record(start + Duration::from_secs(2), &[beat("a", 5)], HEARTBEAT);
         assert_eq!(entry(&liveness, start, "a").unwrap().0.acknowledged, 7);
         let acknowledgement = |node: &str| NodeBeat { heard: false, ..beat(node, 9) };
-        liveness.record(start + Duration::from_secs(4), &[acknowledgement("a"), acknowledgement("b")]);
+        liveness.record(start + Duration::from_secs(4), &[acknowledgement("a"), acknowledgement("b")], HEARTBEAT);
         let (heard, silence) = entry(&liveness, start + Duration::from_secs(5), "a").unwrap();
         assert_eq!((heard.acknowledged, silence), (9, Duration::from_secs(3)));
         assert_eq!(entry(&liveness, start, "b"), None);
         let inputs = liveness.inputs(start + Duration::from_secs(5));
         assert_eq!(inputs.now.since(inputs.elected_at), Duration::from_secs(5));
+    }
+
+    #[test]
+    fn the_end_of_a_gap_between_heartbeats_is_remembered() {
+        let liveness = Liveness::default();
+        let start = Instant::now();
+        let resumed_after = |periods: u32| {
+            liveness.record(start + HEARTBEAT * periods, &[beat("a", 7)], HEARTBEAT);
+            entry(&liveness, start, "a").unwrap().0.resumed_at.since(liveness.clock(start))
+        };
+        assert_eq!([0, 1, 3, 6, 7].map(resumed_after), [0, 0, 0, 6, 6].map(|periods| HEARTBEAT * periods));
     }
 
     #[test]
@@ -255,13 +270,13 @@ mod tests {
         liveness.reset(start);
         let leaving = NodeBeat { heard: false, left: true, ..beat("a", 7) };
         let left = || entry(&liveness, start, "a").unwrap().0.left;
-        liveness.record(start, &[beat("a", 7)]);
+        liveness.record(start, &[beat("a", 7)], HEARTBEAT);
         assert!(!left());
-        liveness.record(start, std::slice::from_ref(&leaving));
+        liveness.record(start, std::slice::from_ref(&leaving), HEARTBEAT);
         assert!(left());
         // A delayed heartbeat, an acknowledgement, and a suspended leader change nothing.
-        liveness.record(start, &[beat("a", 7)]);
-        liveness.record(start, &[NodeBeat { heard: false, ..beat("a", 8) }]);
+        liveness.record(start, &[beat("a", 7)], HEARTBEAT);
+        liveness.record(start, &[NodeBeat { heard: false, ..beat("a", 8) }], HEARTBEAT);
         liveness.restart_timeouts(start);
         assert!(left());
         liveness.registered(["a", "b"].map(NodeId::new).into_iter());
@@ -273,7 +288,7 @@ mod tests {
         let liveness = Liveness::default();
         let start = Instant::now();
         liveness.reset(start);
-        liveness.record(start, &[beat("a", 7), beat("gone", 7)]);
+        liveness.record(start, &[beat("a", 7), beat("gone", 7)], HEARTBEAT);
         liveness.retain(1, |id| id.as_str() != "gone");
         assert_eq!(entry(&liveness, start, "gone"), None);
         let woke = start + Duration::from_secs(60);

@@ -22,6 +22,7 @@ use crate::facts::{are_credible, failed_requests, has_memory_kill};
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_lost, is_silent, node_state};
 use crate::rollout::{self, Rollout};
 use crate::round::draft::Draft;
+use crate::round::inputs::LeaderTime;
 
 /// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
 pub const IMAGE_TIMEOUT: Duration = Duration::from_mins(30);
@@ -101,7 +102,7 @@ fn confirmation(draft: &mut Draft<'_>, view: &State, task: &Task, period: Range<
     let reporting = view.node_of(task).filter(|node| node_state(node) == NodeState::Ready && !is_silent(node));
     let Some(node) = reporting else { return Confirmation::NodeAway };
     let due = reported_at(draft, &node, period);
-    let heard = draft.inputs.heartbeats.get(node.id()).map(|beat| draft.now - draft.inputs.now.since(beat.at));
+    let heard = draft.inputs.heartbeats.get(node.id()).map(|beat| wall_time(draft, beat.at));
     if heard >= Some(due) {
         return Confirmation::Received;
     }
@@ -232,15 +233,21 @@ fn failed_check_in_facts(state: &State, task: &Task) -> Option<(FailedCheck, Str
     Some((FailedCheck::of_status(worst.fault.status), error))
 }
 
-/// A heartbeat from this time on confirms the status of a task for a period. After a time without a session or without
-/// a leader, the reports of a node may follow its first heartbeat.
+/// A heartbeat from this time on confirms the status of a task for a period. After a time without heartbeats, a session
+/// or a leader, the reports of a node may follow its first heartbeat.
 fn reported_at(draft: &Draft<'_>, node: &Node, period: Range<UnixTime>) -> UnixTime {
-    let (Range { start: since, end }, changed_at) = (period, node.meta().updated_at());
-    let elected_at = draft.now - draft.inputs.now.since(draft.inputs.elected_at);
+    let Range { start: since, end } = period;
+    let resumed_at = draft.inputs.heartbeats.get(node.id()).map(|beat| wall_time(draft, beat.resumed_at));
+    let changed_at = node.meta().updated_at().max(resumed_at.unwrap_or_default());
+    let elected_at = wall_time(draft, draft.inputs.elected_at);
     let latest = end.max(node.status().since()) + MAX_REPORT_DELAY;
     let after_return = (since < changed_at).then(|| latest.min(changed_at + REPORT_DELAY));
     let after_election = (since < elected_at).then(|| elected_at + first_reports_within(&draft.state));
     after_return.into_iter().chain(after_election).fold(end, UnixTime::max)
+}
+
+fn wall_time(draft: &Draft<'_>, time: LeaderTime) -> UnixTime {
+    draft.now - draft.inputs.now.since(time)
 }
 
 /// The state of a task as clients see it. As in Docker, a task is `Running` only once it has been ready.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use skep_domain::facts;
+use skep_domain::{defaults, facts};
 use skep_health::conditions::failures;
 use skep_plan::reports;
 use skep_proto::id::OwnedNodeId;
@@ -46,7 +46,8 @@ impl ReportHandler {
         // Read the leadership number first: reports that arrive before a reset are forgotten and must be sent again.
         let leadership = self.liveness.leadership();
         // Record the heartbeats first, because committing log entries may take long.
-        self.liveness.record(now, &without_acknowledgements(&request.beats));
+        let period = defaults::heartbeat(&self.store.view().state);
+        self.liveness.record(now, &without_acknowledgements(&request.beats), period);
         let only_heartbeats = request.beats.iter().all(|beat| beat.applied_generation == 0);
         if only_heartbeats && request.reports.is_empty() && request.registrations.is_empty() && request.facts.is_empty()
         {
@@ -87,7 +88,7 @@ impl ReportHandler {
         }
         self.liveness.registered(registered.iter().map(|id| &**id));
         // Record the acknowledged generations after the statuses, in the order in which the node reported them.
-        self.liveness.record(now, &request.beats);
+        self.liveness.record(now, &request.beats, period);
         Ok(leadership)
     }
 }

@@ -32,10 +32,23 @@ impl Add<Duration> for LeaderTime {
 pub struct Heartbeat {
     /// When it arrived.
     pub at: LeaderTime,
+    /// When heartbeats last began again after a gap. The node's reports about the gap may follow the first one.
+    pub resumed_at: LeaderTime,
     /// Latest generation (log index) that the node's balancers have applied.
     pub acknowledged: u64,
     /// The node reported that it leaves the swarm. Missing heartbeats are then expected.
     pub left: bool,
+}
+
+impl Heartbeat {
+    /// Records the next heartbeat. `period`: the expected time between two.
+    pub fn receive(&mut self, now: LeaderTime, period: Duration) {
+        if now.since(self.at) > 2 * period {
+            self.resumed_at = now;
+        }
+        // Heartbeats may arrive in a different order than they were sent.
+        self.at = self.at.max(now);
+    }
 }
 
 /// Information of the leader that is not part of the replicated state.

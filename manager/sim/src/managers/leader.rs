@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use skep_domain::nodes;
 use skep_domain::round::draft::Plan;
-use skep_domain::round::inputs::{Inputs, LeaderTime};
+use skep_domain::round::inputs::{Heartbeat, Inputs, LeaderTime};
 use skep_domain::routing::AppliedRoutes;
+use skep_domain::{defaults, nodes};
 use skep_plan::Planner;
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
@@ -41,7 +41,8 @@ impl Leader {
         let full_second = LeaderTime(Duration::from_secs(clock(now).0.as_secs()));
         if self.inputs.answers.contains_key(node) || !self.inputs.heartbeats.contains_key(node) {
             self.inputs.answers.remove(node);
-            self.inputs.heartbeats.entry(node.to_owned()).or_default().at = clock(now);
+            let first = Heartbeat { at: clock(now), ..Heartbeat::default() };
+            self.inputs.heartbeats.entry(node.to_owned()).or_insert(first).receive(clock(now), defaults::HEARTBEAT);
             self.next_round = now;
         } else if self.inputs.heartbeats[node].at < full_second {
             self.inputs.heartbeats[node].at = full_second;
