@@ -9,6 +9,7 @@
 //! | | a node can't get the image, or too many slots have failed | `Paused`, or a rollback |
 //! | `Done` | a slot is outdated | `Running` |
 //! | `Blocked` | a successor or a global service has got a node, or no slot needs one any more | `Running` |
+//! | | a drain finds no node for the old specification, but one has room for the new one | `Running` |
 //! | `Running` | a slot is in progress, or a blocked one is about to get room or a failover | stays |
 //! | `Running` | a blocked slot is still outdated, all slots are blocked, or a global service has none | `Blocked` |
 //! | `Running` | otherwise | `Done` |
@@ -41,6 +42,8 @@ use crate::schedule::{self, MAX_FORECASTS};
 
 /// How often a service checks whether others have left the room that it waits for.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The least time between two attempts to resume a rollout because of a forecast. That may be wrong each time.
+const RESUME_BACKOFF: Duration = Duration::from_secs(10);
 
 /// What a rollout has achieved in a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +79,10 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
     }
     match state {
         Rollout::Done => begin(target, slots, now),
-        Rollout::Blocked => can_resume(target, slots, now).then(|| enter(target, Rollout::Running, "", now)),
+        Rollout::Blocked => {
+            let resumes = can_resume(target, slots, now) || fits_better_than_old_spec(draft, target, slots);
+            resumes.then(|| enter(target, Rollout::Running, "", now))
+        }
         Rollout::Running => end(draft, target, slots),
         Rollout::Paused => None,
     }
@@ -118,6 +124,18 @@ fn can_resume(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> bool {
         slot.successor.is_some_and(is_placed) && needs_update(target, slot) && blocked_task(target, slot, now).is_none()
     };
     !is_unfinished(target, slots, now) || slots.values().any(has_placed_successor)
+}
+
+/// While a rollout is blocked, a drain prepares successors with the old specification. If these have no node either, no
+/// task with the new one waits in the scheduler, so the rollout has to look for room itself.
+fn fits_better_than_old_spec(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> bool {
+    let is_stuck = |new: &&Task| {
+        new.replaces().cause() == ReplacementCause::Eviction && new.is_blocked() && target.is_outdated(new)
+    };
+    let Some(stuck) = slots.values().filter_map(|slot| slot.successor).find(is_stuck) else { return false };
+    poll(draft);
+    stuck.meta().created_at() + RESUME_BACKOFF <= draft.now
+        && schedule::has_room_for_update(target.state, target.service, stuck.slot)
 }
 
 fn end(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> Option<Service> {

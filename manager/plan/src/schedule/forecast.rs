@@ -5,12 +5,13 @@
 use std::sync::Arc;
 
 use skep_domain::allocate::Pools;
+use skep_domain::nodes::node_state;
 use skep_domain::volumes::{self, Mounters, VolumeAffinity};
 use skep_proto::id::NodeId;
-use skep_proto::v1::{Node, Service, Task, Wait};
+use skep_proto::v1::{Node, NodeState, Service, Task, Wait};
 use skep_state::State;
 
-use super::group::{group_of, next_task};
+use super::group::{group_of, next_task, updated_task};
 use super::table::{NodeTable, fits_without};
 use super::vacancies::{bookings_of_moves, bookings_of_restarts};
 use super::{data, explain};
@@ -48,6 +49,16 @@ pub(crate) fn is_schedulable_soon(view: &State, task: &Task) -> bool {
         (VolumeAffinity::First(first), None) => first.nodes.iter().any(|node| opens_at(node)),
         (VolumeAffinity::Anywhere, None) => view.nodes().any(opens),
     }
+}
+
+/// Whether some node has room for a task with the current specification now. `false` if that has data on a node.
+pub(crate) fn has_room_for_update(view: &State, service: &Service, slot: u64) -> bool {
+    let task = updated_task(service, slot);
+    let Some(group) = group_of(view, &task).filter(|group| !group.has_data) else { return false };
+    let bookings = bookings_of_restarts(view, &[]).union(bookings_of_moves(view, &[]));
+    let mut suitable =
+        view.nodes().filter(|node| node_state(node) == NodeState::Ready && group.class.check(node).is_ok());
+    suitable.any(|node| fits_without(view, node, &group, &[], &bookings, |_| false))
 }
 
 /// Why no node suits a service, in the words of the scheduler.

@@ -190,18 +190,26 @@ fn former_placement(view: &State, task: &Task) -> Option<Placement> {
     (!skep_domain::volumes::has_data_outside(view, task, &Class::of(former))).then(|| former.clone())
 }
 
-/// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other
-/// one.
+/// The next task of a slot, as far as the scheduler looks at it.
 pub(super) fn next_task(view: &State, service: &Service, slot: u64) -> Task {
-    let kept = kept_task(view, service, slot);
+    let updated = updated_task(service, slot);
+    let Some(kept) = kept_task(view, service, slot) else { return updated };
+    Task {
+        replaces: Some(Box::default()),
+        spec_version: kept.spec_version,
+        host_ports: kept.host_ports.clone(),
+        ..updated
+    }
+}
+
+/// Like [`next_task`], with the current specification. A host port without a number conflicts with no other one.
+pub(super) fn updated_task(service: &Service, slot: u64) -> Task {
     Task {
         service_id: service.id.clone(),
         meta: Some(Meta { created_ns: i64::MAX, ..Meta::default() }),
-        replaces: kept.map(|_| Box::default()),
-        spec_version: kept.map_or(service.spec_version, |task| task.spec_version),
+        spec_version: service.spec_version,
         slot,
-        host_ports: kept
-            .map_or_else(|| host_ports::in_spec(service).cloned().collect(), |kept| kept.host_ports.clone()),
+        host_ports: host_ports::in_spec(service).cloned().collect(),
         ..Task::default()
     }
 }

@@ -30,7 +30,7 @@ use skep_proto::time::UnixTime;
 use skep_state::{Baseline, State};
 
 use candidates::Candidates;
-pub(crate) use forecast::{MAX_FORECASTS, is_schedulable_soon, runs_soon, why_no_node};
+pub(crate) use forecast::{MAX_FORECASTS, has_room_for_update, is_schedulable_soon, runs_soon, why_no_node};
 use group::{Precedence, groups};
 use parked::{ParkedTasks, Trigger};
 pub(crate) use rebalance::{relocations, relocations_of_all};
