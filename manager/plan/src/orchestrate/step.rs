@@ -194,7 +194,11 @@ fn create_successor<'a>(
 fn is_stale_restart(target: &Target<'_>, task: &Task) -> bool {
     let is_from_before = task.meta().created_ns <= target.service.revision_ns;
     let restarts_broken_version = task.history.is_some() && !task.replaces().worked;
-    Rollout::of(target.service) == Rollout::Running && (is_from_before || restarts_broken_version)
+    match Rollout::of(target.service) {
+        Rollout::Running => is_from_before || restarts_broken_version,
+        Rollout::Blocked => restarts_broken_version,
+        Rollout::Paused | Rollout::Done => false,
+    }
 }
 
 /// The successor that an intent asks for.

@@ -317,7 +317,10 @@ impl<'a> ChangedService<'a> {
     fn stall_deadline(self, tasks: impl Iterator<Item = &'a Task>) -> UnixTime {
         let start = self.change.made_at.max(self.change.waits_from).max(self.service.meta().created_at());
         // A policy may allow any number of restarts, so only the first ones are progress.
-        let progressing = tasks.filter(|task| task.history().restarts < crash_loop::FAILURES.into());
+        let is_early_attempt = |task: &&Task| task.history().restarts < crash_loop::FAILURES.into();
+        // Each restart of an old task gets another successor, also if none of them finds a node.
+        let was_futile = |task: &Task| task.withdrawn && task.node_id().is_none();
+        let progressing = tasks.filter(is_early_attempt).filter(|task| !was_futile(task));
         progressing.map(last_event).fold(start, UnixTime::max) + self.stall_timeout() + self.configured_waits()
     }
 
