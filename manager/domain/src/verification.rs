@@ -72,19 +72,33 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service, task: &Task) 
     } else if has_done_its_work(view, service, task) {
         draft.change_task(TaskChange { health: Some(HealthState::Completed.into()), ..change });
     } else if task.health() == HealthState::Failing {
-        let time_to_recover = task.health_since()..failed_check_deadline(task, None);
-        if confirmation(draft, view, task, time_to_recover) == Confirmation::Received {
+        if has_failed_for_too_long(draft, view, task) {
             draft.change_task(TaskChange { health: Some(HealthState::ChecksFailed.into()), ..change });
         }
     } else if task.health() == HealthState::Starting && task.awaits_images() {
         let placed_at = UnixTime::from_ns(task.replaces().placed_ns).max(task.meta().created_at());
-        if placed_at + IMAGE_TIMEOUT <= draft.now {
+        if has_passed(draft, placed_at + IMAGE_TIMEOUT) {
             draft.change_task(TaskChange { health: Some(HealthState::ImageUnavailable.into()), ..change });
-        } else {
-            draft.wake_at(placed_at + IMAGE_TIMEOUT);
         }
     }
     ControlFlow::Continue(())
+}
+
+/// Only the node can tell that its probes still fail. Failed requests and kills for memory need no confirmation.
+fn has_failed_for_too_long(draft: &mut Draft<'_>, view: &State, task: &Task) -> bool {
+    let deadline = failed_check_deadline(task, None);
+    match task.active_failure_reason() {
+        Some(_) => has_passed(draft, deadline),
+        None => confirmation(draft, view, task, task.health_since()..deadline) == Confirmation::Received,
+    }
+}
+
+/// Wakes the planner at the deadline if that is still to come.
+fn has_passed(draft: &mut Draft<'_>, deadline: UnixTime) -> bool {
+    if draft.now < deadline {
+        draft.wake_at(deadline);
+    }
+    deadline <= draft.now
 }
 
 /// Whether the stored status of a task is known to have held for a whole period.

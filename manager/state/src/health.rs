@@ -11,7 +11,7 @@
 //! | | it ends by itself | `Exited` |
 //! | | it is stopped, or lost with its node | `Stopped` |
 //! | `Monitoring` | the monitoring period is over, and its node has confirmed that * | `Verified` |
-//! | `Failing` | its time to recover is over, and its node has confirmed that * | `ChecksFailed` |
+//! | `Failing` | its time to recover is over; a failed probe is confirmed by its node * | `ChecksFailed` |
 //! | `ChecksFailed` | it goes on failing a check | stays |
 //! | `Verified` | it crashes, or fails its health check | `FailedLate` |
 //! | `Exited`, `Verified` | it has exited with 0 after doing its work * | `Completed` |

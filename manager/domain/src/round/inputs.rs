@@ -7,6 +7,8 @@ use imbl::OrdMap;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{DownCause, PortAnswer};
 
+use crate::defaults;
+
 /// A moment of the leader's monotonic clock: the time since its manager started. It can't be compared with the times in
 /// the state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,7 +45,8 @@ pub struct Heartbeat {
 impl Heartbeat {
     /// Records the next heartbeat. `period`: the expected time between two.
     pub fn receive(&mut self, now: LeaderTime, period: Duration) {
-        if now.since(self.at) > 2 * period {
+        // With a very short period, the usual latency would look like a gap.
+        if now.since(self.at) > 2 * period.max(defaults::HEARTBEAT) {
             self.resumed_at = now;
         }
         // Heartbeats may arrive in a different order than they were sent.

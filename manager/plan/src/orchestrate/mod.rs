@@ -13,7 +13,8 @@
 //!    any task. When its node has the image, and `manager/plan/src/orchestrate/budget.rs` allows it, the successor
 //!    starts, or the old task stops first.
 //!
-//! Cost: a change of a task reads all tasks of its service. A service that waits costs nothing.
+//! Cost: a change of a task reads all tasks of its service. A service that waits costs nothing, unless it
+//! polls for room that other services have.
 
 mod budget;
 pub(crate) mod cron;

@@ -34,7 +34,7 @@ use skep_domain::volumes::outage::{self, FailureCause};
 use skep_domain::{crash_loop, defaults, volumes};
 use skep_proto::formats;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, HealthState, ReplacementCause, Service, Task};
+use skep_proto::v1::{FailureAction, HealthState, ReplacementCause, Service, Task, Wait};
 
 use super::budget::failure;
 use super::step::awaits_other_order;
@@ -130,7 +130,7 @@ fn can_resume(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> bool {
 /// task with the new one waits in the scheduler, so the rollout has to look for room itself.
 fn fits_better_than_old_spec(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> bool {
     let is_stuck = |new: &&Task| {
-        new.replaces().cause() == ReplacementCause::Eviction && new.is_blocked() && target.is_outdated(new)
+        new.replaces().cause() == ReplacementCause::Eviction && new.wait() == Wait::Node && target.is_outdated(new)
     };
     let Some(stuck) = slots.values().filter_map(|slot| slot.successor).find(is_stuck) else { return false };
     poll(draft);

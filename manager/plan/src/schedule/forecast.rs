@@ -7,13 +7,13 @@ use std::sync::Arc;
 use skep_domain::allocate::Pools;
 use skep_domain::nodes::node_state;
 use skep_domain::volumes::{self, Mounters, VolumeAffinity};
-use skep_proto::id::NodeId;
+use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::{Node, NodeState, Service, Task, Wait};
 use skep_state::State;
 
 use super::group::{group_of, next_task, updated_task};
-use super::table::{NodeTable, fits_without};
-use super::vacancies::{bookings_of_moves, bookings_of_restarts};
+use super::table::{Bookings, NodeTable, fits_without};
+use super::vacancies::{bookings_of_moves, bookings_of_restarts, full_networks};
 use super::{data, explain};
 
 /// The most blocked tasks of a service for which one answer looks for room that is about to become free.
@@ -35,7 +35,7 @@ pub(crate) fn is_schedulable_soon(view: &State, task: &Task) -> bool {
     }
     let Some(group) = group_of(view, task).filter(|_| task.is_blocked()) else { return false };
     let (full, yielding) = (group.full_networks(view, &mut Pools::default()), view.yielding_predecessor(task));
-    let bookings = bookings_of_restarts(view, &[]).union(bookings_of_moves(view, &[]));
+    let bookings = bookings_of_others(view, task);
     let leaves = |other: &Task| !other.in_service() || yielding.as_ref().is_some_and(|old| old.id == other.id);
     let opens = |node: &Arc<Node>| {
         group.class.check(node).is_ok() && fits_without(view, node, &group, &full, &bookings, leaves)
@@ -55,10 +55,17 @@ pub(crate) fn is_schedulable_soon(view: &State, task: &Task) -> bool {
 pub(crate) fn has_room_for_update(view: &State, service: &Service, slot: u64) -> bool {
     let task = updated_task(service, slot);
     let Some(group) = group_of(view, &task).filter(|group| !group.has_data) else { return false };
-    let bookings = bookings_of_restarts(view, &[]).union(bookings_of_moves(view, &[]));
+    let (bookings, full) = (bookings_of_others(view, &task), full_networks(view, service.id()));
+    let full: Vec<&NetworkId> = full.iter().map(|network| network.target()).collect();
     let mut suitable =
         view.nodes().filter(|node| node_state(node) == NodeState::Ready && group.class.check(node).is_ok());
-    suitable.any(|node| fits_without(view, node, &group, &[], &bookings, |_| false))
+    suitable.any(|node| fits_without(view, node, &group, &full, &bookings, |_| false))
+}
+
+/// The room that nodes keep for restarts and moves, except that for this task.
+fn bookings_of_others(view: &State, task: &Task) -> Bookings {
+    let all = bookings_of_restarts(view, &[]).union(bookings_of_moves(view, &[]));
+    all.into_iter().filter(|((_, task_id), _)| **task_id != *task.id()).collect()
 }
 
 /// Why no node suits a service, in the words of the scheduler.

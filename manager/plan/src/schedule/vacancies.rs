@@ -138,7 +138,7 @@ fn is_in_slots(task: &Task, slots: &[(&Service, u64)]) -> bool {
 }
 
 /// The networks of a service that have no address for a further node.
-fn full_networks(view: &State, service_id: &ServiceId) -> Vec<NetworkAttachmentConfig> {
+pub(super) fn full_networks(view: &State, service_id: &ServiceId) -> Vec<NetworkAttachmentConfig> {
     let networks = view.service(service_id).map(|service| networks_of(view, &service, service.spec().task()));
     networks.into_iter().flatten().filter(|network| shortage(view, network.target(), 1).is_some()).collect()
 }

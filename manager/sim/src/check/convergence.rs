@@ -253,10 +253,7 @@ fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
 /// or for a move from or to this node.
 pub(super) fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
     let spec = service.spec().task();
-    let mut moves = view.state.moving_volumes().filter_map(|volume| volume.moving.as_ref());
-    let has_move = moves.any(|record| record.source_node_id == node || record.target_node_id == node);
-    let is_awaited =
-        |task: &Task| task.not_before() + COMMIT_TIME >= view.now || (has_move && task.wait() == Wait::Move);
+    let is_awaited = |task: &Task| task.not_before() + COMMIT_TIME >= view.now || awaits_move_at(task, node, view);
     let takes_room = |task: &Task| match task.observed() {
         TaskState::New | TaskState::Pending => task.service_id != service.id && is_awaited(task),
         state => task.node_id == node && state <= TaskState::Running,
@@ -267,6 +264,16 @@ pub(super) fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> 
     used + reserved_memory(spec) <= MEMORY_BYTES
         && (!has_host_port(service) || tasks.iter().all(|task| task.host_ports.is_empty()))
         && (spec.placement().max_replicas == 0 || replicas < spec.placement().max_replicas)
+}
+
+/// Whether a task waits for the move of its volume from or to this node.
+fn awaits_move_at(task: &Task, node: &str, view: ClusterView<'_>) -> bool {
+    let Some(service) = view.state.service(task.service_id()).filter(|_| task.wait() == Wait::Move) else {
+        return false;
+    };
+    let own = view.state.moving_volumes().filter(|volume| view.mounts(&service, volume.name()));
+    let mut moves = own.filter_map(|volume| volume.moving.as_ref());
+    moves.any(|record| record.source_node_id == node || record.target_node_id == node)
 }
 
 /// Whether the network of a service, if it has one, is sure to have the addresses for another task.

@@ -108,8 +108,10 @@ impl PathCheck {
 
 /// Whether the path of a relay may recover together with the direct one, and be reported as working before that.
 fn may_overtake(relay: &str, ends: [&str; 2], view: ClusterView<'_>) -> bool {
-    let is_flapping = |end: &&str| view.world.underlay.is_flapping(relay, end);
-    ends.iter().any(is_flapping) && ends.iter().any(|end| !view.world.machines[*end].latency.is_zero())
+    let underlay = &view.world.underlay;
+    underlay.is_flapping(ends[0], ends[1])
+        && ends.iter().any(|end| underlay.is_flapping(relay, end))
+        && ends.iter().any(|end| !view.world.machines[*end].latency.is_zero())
 }
 
 fn is_reliable(a: &NodeMachine, b: &NodeMachine, view: ClusterView<'_>) -> bool {

@@ -511,6 +511,7 @@ impl<'a> Timeline<'a> {
         };
         if service.yields_to.is_empty() {
             let old = self.change.old.iter().map(|pid| &self.view.world.processes[*pid]);
+            let is_probed = matches!(self.program(), Behaviour::Errors | Behaviour::Closed);
             let has_lost_process = old.chain(self.new.iter().copied()).any(TaskProcess::has_ended_unasked);
             findings
                 .check(Violation::LateDetection)
@@ -518,7 +519,7 @@ impl<'a> Timeline<'a> {
                 .exempt_for(self.disturbance())
                 .exempt_if(*has_lacked_room, Exemption::NoRoom)
                 .exempt_if(has_lost_process, Exemption::Kill)
-                .exempt_for(self.late_verification().filter(|_| first.is_some()))
+                .exempt_for(self.late_verification().filter(|_| is_probed && outcome != ChangeResult::Completed))
                 .require(
                     outcome != ChangeResult::Completed && self.view.now <= failed_by + self.history.slack(),
                     format_args!("{} is {outcome:?} {:.1?} late", service.name(), self.view.now.since(failed_by)),
