@@ -11,7 +11,8 @@ ARCH   := $(shell uname -m)
 OUT    := $(or $(CARGO_TARGET_DIR),target)
 # Tests use the development profile, with its assertions.
 TESTED := $(OUT)/$(ARCH)-unknown-linux-gnu/debug
-CLUSTER_TESTS := "$(CARGO)" test --locked -p skep-tests --test clusters
+# scripts/setup.sh puts Node.js there if the machine lacks the required version.
+CLUSTER_TESTS := PATH="$(abspath $(OUT))/tools/node/bin:$$PATH" "$(CARGO)" test --locked -p skep-tests --test clusters
 
 MINUTES  ?= 10
 DURATION ?= 60

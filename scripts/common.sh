@@ -10,6 +10,9 @@ arch=$(uname -m)
 out=${CARGO_TARGET_DIR:-target}
 # .cargo/config.toml names the target and its flags, so each command shares what another one has compiled.
 built=$out/$arch-unknown-linux-gnu
+# setup.sh puts Node.js there if the machine lacks the required version.
+node_home=$(realpath -m "$out/tools/node")
+PATH=$node_home/bin:$PATH
 
 fail() {
     printf '%s\n' "$@" >&2

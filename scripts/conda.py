@@ -1,15 +1,18 @@
-"""Unpacks one package of conda-forge, without its dependencies. setup.sh calls it, and supplies the library.
+"""Fetches packages of conda-forge. setup.sh calls it, and supplies the library.
 
-usage: conda.py NAME VERSION DIRECTORY [SHA256]
+usage: conda.py unpack NAME VERSION DIRECTORY [SHA256]    one package, without its dependencies
+       conda.py install NAME MAJOR_VERSION DIRECTORY      its newest release, with its dependencies
 
 Without SHA256, it takes the newest build of that version, and verifies it with the checksum in the channel's index.
 """
 
 import asyncio
+import os
 import sys
 import tempfile
 
-from rattler import Client, Gateway, Subdir
+import rattler
+from rattler import Client, Gateway, Subdir, VirtualPackage
 from rattler.package_streaming import download_and_extract
 
 # Enough for the index and the largest package on a slow line.
@@ -30,4 +33,13 @@ async def unpack(name, version, directory, sha256=""):
         raise ValueError(f"{build.file_name} has SHA-256 {received.hex()} instead of {build.sha256.hex()}")
 
 
-asyncio.run(asyncio.wait_for(unpack(*sys.argv[1:]), DEADLINE_SECONDS))
+async def install(name, major_version, directory):
+    with tempfile.TemporaryDirectory() as cache:
+        gateway, machine = Gateway(cache_dir=cache), VirtualPackage.detect()
+        wanted = [f"{name} {major_version}.*"]
+        builds = await rattler.solve(["conda-forge"], wanted, gateway=gateway, virtual_packages=machine)
+        await rattler.install(builds, os.path.abspath(directory), cache_dir=cache, show_progress=False)
+
+
+command = {"unpack": unpack, "install": install}[sys.argv[1]]
+asyncio.run(asyncio.wait_for(command(*sys.argv[2:]), DEADLINE_SECONDS))

@@ -2,7 +2,7 @@
 # Installs what the targets of the Makefile need on Debian or Ubuntu, if it is missing. Packages need root; everything else is
 # unpacked below the build directory.
 #
-#   setup.sh build              a C compiler, two C libraries, the libraries of the dashboard, and Rust; RUSTUP=no leaves Rust to you
+#   setup.sh build              a C compiler, two C libraries, Node.js, the libraries of the dashboard, and Rust; RUSTUP=no leaves Rust to you
 #   setup.sh test               packages, nextest, target/test-kernel and target/test-clients
 #   setup.sh long               what only `make test-long` needs
 #   setup.sh install            what the virtual machines of `make test-install` need, and the servers around them
@@ -24,8 +24,8 @@ scripts=$PWD/scripts
 
 setup_build() {
     packages ca-certificates curl gcc libc6-dev libseccomp-dev libzstd-dev make pkg-config
-    has npm || packages npm
     if [ ! web/node_modules/.package-lock.json -nt web/package-lock.json ]; then
+        node_js
         echo "installing the libraries of the dashboard"
         (cd web && npm ci --include=dev --loglevel=error)
     fi
@@ -60,6 +60,7 @@ setup_test() {
     docker_cli=28.3.1 sha256=e1a32bc3cddeab74eb6b1e42432f20f36a2ef68dbe53ce95fe579abd17b15a38
     docker --version | grep -q 'version 28\.' || client docker "$docker_cli" from_conda docker-cli "$docker_cli" . "$sha256"
     nextest
+    node_js
     [ "$arch" != x86_64 ] || test_kernel
 
     client python-sdk "$python_sdk" from_pypi "docker==$python_sdk"
@@ -81,6 +82,22 @@ setup_test() {
     # The reference for the meaning of Compose files.
     current_compose=5.5.1 sha256=3e0d851dd1a79de75ae7b07d4821179dac2724d870a76b207a6832670bec1bc0
     client compose "$current_compose" from_conda docker-compose "$current_compose" . "$sha256"
+}
+
+# Fetches Node.js, unless the version that web/package.json requires is installed. Debian and Ubuntu package older ones.
+node_js() {
+    required=$(sed -n 's/.*"node": ">=\([0-9]*\)".*/\1/p' web/package.json)
+    installed=$(node --version 2>/dev/null | sed 's/^v\([0-9]*\).*/\1/')
+    if [ "${installed:-0}" -ge "$required" ] && has npm; then return 0; fi
+    has pip3 || packages python3-pip
+    echo "fetching Node.js $required"
+    rm -rf "$node_home"
+    mkdir -p "$node_home/bin"
+    (cd "$node_home" && conda install nodejs "$required" environment) ||
+        fail "could not fetch Node.js $required. Try again, or install it from https://nodejs.org"
+    # Only these two: the programs of its dependencies must not hide those of the machine.
+    ln -s ../environment/bin/node ../environment/bin/npm "$node_home/bin"
+    hash -r
 }
 
 # Fetches the test runner, unless it is installed. test.sh adds its directory to the PATH.
@@ -179,7 +196,7 @@ run() {
         cargo-cyclonedx) version=0.5.10 options= ;;
         cargo-deny) version=0.22.3 options= ;;
         cargo-mutants) version=27.1.0 options= ;;
-        mdbook) version=0.5.2 options='--no-default-features --features=search' ;;
+        mdbook) version=0.5.4 options='--no-default-features --features=search' ;;
         *) fail "setup.sh knows no tool $tool" ;;
     esac
     root=$out/tools/$tool-$version
@@ -263,9 +280,13 @@ from_npm() {
 from_conda() {
     pinned=
     [ "$arch" != x86_64 ] || pinned=${4:-}
+    conda unpack "$1" "$2" package "$pinned" && mkdir -p "$3" && cp "package/bin/${1%-cli}" "$3" && rm -rf package
+}
+
+# Runs conda.py with the library that it needs.
+conda() {
     python3 -m pip install --quiet --only-binary :all: --target library "py-rattler==$rattler" &&
-        PYTHONPATH=library python3 "$scripts/conda.py" "$1" "$2" package "$pinned" &&
-        mkdir -p "$3" && cp "package/bin/${1%-cli}" "$3" && rm -rf library package
+        PYTHONPATH=library python3 "$scripts/conda.py" "$@" && rm -rf library
 }
 
 from_debian() {

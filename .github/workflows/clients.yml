@@ -32,6 +32,9 @@ jobs:
         shell: bash
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4
+        with:
+          node-version-file: web/package.json
       - run: rustup toolchain install && npm ci --prefix web
       - run: scripts/client.sh test ${{ matrix.target }}
       - run: cargo run --locked -p skep --target ${{ matrix.target }} -- --version
