@@ -159,8 +159,9 @@ fn state_of(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> Slot
     }
     // The restart policy applies to tasks that ended by themselves, not to tasks of lost nodes.
     let ended = slot.last().filter(|last| last.has_ended_by_itself());
-    // A prepared task has not started. If the restart waited for its end, another service could take the room.
-    let is_free = ended.is_some() && slot.stopping.iter().all(|task| task.is_prepared());
+    // These tasks have not started. If the slot waited for their end, another service could take its room or address.
+    let keeps_nothing = |task: &&Task| task.inherits_address() || (ended.is_some() && task.is_prepared());
+    let is_free = slot.stopping.iter().all(keeps_nothing);
     if !is_free && awaits_end(draft, target.state, target.service, &slot.stopping) {
         return SlotState::Stopping;
     }
