@@ -8,6 +8,8 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use skep_proto::id::VolumeId;
 use skep_proto::time::{NS_PER_SECOND, UnixTime, duration};
+use skep_proto::v1::Task;
+use skep_state::State;
 
 use crate::check::{Checkers, ClusterView, Coverage, Violation};
 use crate::managers::{Managers, Refusal};
@@ -170,8 +172,7 @@ impl Simulation {
         while self.now < start + SETTLE_TIMEOUT + 2 * duration(longest_delay)
             && !self.checkers.findings.violations.contains(&Violation::Livelock)
         {
-            let delays = self.managers.log.state.specs_of_tasks().filter_map(|(_, spec)| spec.restart().delay_ns);
-            longest_delay = delays.fold(longest_delay, i64::max);
+            longest_delay = longest_delay.max(longest_restart_delay_ns(&self.managers.log.state));
             self.run_for(SETTLE_INTERVAL);
             if self.checkers.has_converged(ClusterView::new(&self.world, &self.managers, self.now)) {
                 return;
@@ -201,4 +202,14 @@ impl Simulation {
     fn print(&mut self, lines: impl IntoIterator<Item = impl AsRef<str>>) {
         self.transcript.extend(lines.into_iter().map(|line| format!("> {}", line.as_ref().trim_end())));
     }
+}
+
+/// How long a slot may wait between two attempts. Replicas that have no room take turns with those that restart.
+fn longest_restart_delay_ns(state: &State) -> i64 {
+    let delay_of = |task: &Task| {
+        let delay = state.spec_of(task)?.restart().delay_ns?;
+        let blocked = state.pending_tasks().filter(|other| other.service_id == task.service_id && other.is_blocked());
+        Some(delay * (1 + i64::try_from(blocked.count()).ok()?))
+    };
+    state.tasks().filter_map(|task| delay_of(task)).max().unwrap_or_default()
 }
