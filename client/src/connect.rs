@@ -14,7 +14,6 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::{ChildStdin, Command};
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
@@ -80,7 +79,7 @@ impl Certificates {
         for certificate in read_certificates(&self.authority)? {
             roots.add(certificate).map_err(|error| ConnectError::Authority(self.authority.clone(), error))?;
         }
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(Arc::new(crate::tls_provider::ring()));
         let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
         if has_token && !self.certificate.exists() {
             return Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into());

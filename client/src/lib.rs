@@ -33,6 +33,7 @@ pub mod stacks;
 pub mod swarm;
 pub mod system;
 pub mod tasks;
+mod tls_provider;
 pub mod units;
 pub mod volumes;
 

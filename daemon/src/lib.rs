@@ -27,6 +27,7 @@ mod node;
 mod node_ports;
 mod pem;
 mod servers;
+mod tls_provider;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -204,13 +205,13 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         node.resume_join();
         loaded.cancel();
         tracing::info!(version = VERSION, "daemon ready");
-        let _ = sd_notify::notify(false, &[sd_notify::NotifyState::Ready]);
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         replaced = tokio::select! {
             () = wait_for_stop_signal(&mut term, &mut int, &mut hup, &reload) => None,
             path = binary.wait_for_replacement() => Some(path.to_owned()),
         };
     }
-    let _ = sd_notify::notify(false, &[sd_notify::NotifyState::Stopping]);
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
     tracing::info!("stopping; containers keep running");
     let orderly = async {
         gate.flush().await;

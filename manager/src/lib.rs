@@ -55,6 +55,7 @@ pub mod store;
 pub mod successor;
 #[cfg(test)]
 mod testing;
+mod tls_provider;
 mod webhook;
 
 use std::path::PathBuf;

@@ -32,6 +32,7 @@ mod serve;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod tls_provider;
 mod traffic;
 
 pub use config::{

@@ -335,9 +335,9 @@ pub fn artifact(name: &str) -> Result<PathBuf> {
         Some(directory) => checkout().join(directory),
         None => {
             let own = std::env::current_exe()?;
-            let directory = own.parent().context("a test in no directory")?;
-            // Test binaries are in the subdirectory `deps`.
-            if directory.ends_with("deps") { directory.join("..") } else { directory.to_owned() }
+            // Cargo keeps test binaries in subdirectories, whose layout changes between its versions.
+            let profile = own.ancestors().skip(1).find(|above| above.join(name).is_file());
+            profile.with_context(|| format!("{name} is not built; run: make compile-tests"))?.to_owned()
         }
     };
     built(&directory.join(name), "make compile-tests")

@@ -14,6 +14,8 @@ use crate::ui::upload;
 
 /// Maximum depth of directories in a build context.
 const MAX_DEPTH: usize = 256;
+/// Maximum number of directories that are open at once. macOS allows a process only 256 open files by default.
+const MAX_OPEN: usize = 10;
 
 /// The Dockerfile.
 pub(super) struct Dockerfile {
@@ -88,8 +90,8 @@ fn add_files(
     excluded: &Excluded,
     keep: &[&str],
 ) -> io::Result<()> {
-    let mut entries = WalkDir::new(root).min_depth(1).sort_by_file_name().into_iter();
-    while let Some(entry) = entries.next().transpose()? {
+    let mut entries = WalkDir::new(root).min_depth(1).max_open(MAX_OPEN).sort_by_file_name().into_iter();
+    while let Some(entry) = entries.next().transpose().map_err(unreadable)? {
         let name = &*with_slashes(entry.path().strip_prefix(root).map_err(io::Error::other)?);
         let kind = entry.file_type();
         let left_out = excluded.contains(name) && !keep.contains(&name);
@@ -104,6 +106,14 @@ fn add_files(
         }
     }
     Ok(())
+}
+
+/// Names the path and the cause in one message. That of `walkdir` lacks the cause.
+fn unreadable(error: walkdir::Error) -> io::Error {
+    match (error.path(), error.io_error()) {
+        (Some(path), Some(cause)) => io::Error::new(cause.kind(), format!("{} can't be read: {cause}", path.display())),
+        _ => error.into(),
+    }
 }
 
 /// Copies standard input if it is an archive. Else it is a Dockerfile, which is packed into an archive.

@@ -118,7 +118,7 @@ fn provider() -> Arc<CryptoProvider> {
         // AES-128 with SHA-256 comes first: CPUs accelerate SHA-256 but not SHA-384, which took most of the time of a
         // handshake.
         let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
-        Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+        Arc::new(CryptoProvider { cipher_suites, ..crate::tls_provider::ring() })
     }))
 }
 

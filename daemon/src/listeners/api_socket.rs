@@ -38,7 +38,7 @@ impl KeptSockets {
                 let listener = bind(path)?;
                 let keep = [NotifyState::FdStore, NotifyState::FdName("api")];
                 // Fails without systemd. The socket then closes with this process.
-                let _ = sd_notify::notify_with_fds(false, &keep, &[listener.as_fd()]);
+                let _ = sd_notify::notify_with_fds(&keep, &[listener.as_fd()]);
                 listener
             }
         };

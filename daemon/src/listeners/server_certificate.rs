@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -59,7 +58,7 @@ impl ServerCertificates {
         // A client finds the root that its token names in the chain. With the former one, tokens outlast one rotation.
         let chain = [own.as_str(), &root.intermediates_pem, &root.certificate_pem, &root.former_pem].join("\n");
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<_, _>>()?;
-        let key = Arc::new(CertifiedKey::from_der(chain, key, &default_provider())?);
+        let key = Arc::new(CertifiedKey::from_der(chain, key, &crate::tls_provider::ring())?);
         *last = Some(Signed {
             name: name.to_owned(),
             root_pem: root.certificate_pem.clone(),

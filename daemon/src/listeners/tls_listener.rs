@@ -59,7 +59,7 @@ impl Listener for TlsListener {
 }
 
 fn server_config(tls: &Tls, node: Weak<Node>) -> Result<ServerConfig> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crate::tls_provider::ring());
     // The files at the default place are optional. Any other path is an error if it is wrong.
     let is_given = |path: &std::path::Path| path.exists() || !path.starts_with(TLS_DIRECTORY);
     let verifier = if is_given(&tls.ca_cert) {

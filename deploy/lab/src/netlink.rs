@@ -26,7 +26,7 @@ pub(crate) async fn configure(handle: &Handle, interfaces: &[Interface]) -> Resu
         add_address(handle, &name, interface.address).await?;
         if let Some(gateway) = interface.gateway {
             let link = rtnl::index(handle, &name).await?;
-            let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(link);
+            let route = RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(gateway).output_interface(link);
             let route = if interface.address.contains(&gateway) { route } else { route.onlink() };
             handle.route().add(route.build()).execute().await.context("add the default route")?;
         }
@@ -57,12 +57,13 @@ pub(crate) async fn set_up(handle: &Handle, link: &str) -> Result<()> {
 
 /// Makes a link send packets as they would be on a wire. Otherwise a veth pair passes on up to 64 KiB as one packet.
 pub(crate) async fn disable_segmentation_offload(handle: &Handle, link: &str) -> Result<()> {
-    let settings = LinkUnspec::new_with_name(link).append_extra_attribute(LinkAttribute::GsoMaxSegs(1)).build();
+    let settings = LinkUnspec::new_with_name(link).append_attribute(LinkAttribute::GsoMaxSegs(1)).build();
     handle.link().set(settings).execute().await.with_context(|| format!("disable segmentation offload of link {link}"))
 }
 
 /// Adds an address, unless the link has it.
 pub(crate) async fn add_address(handle: &Handle, link: &str, address: Ipv4Net) -> Result<()> {
-    let request = handle.address().add(rtnl::index(handle, link).await?, address.addr().into(), address.prefix_len());
-    request.replace().execute().await.with_context(|| format!("add address {address} to link {link}"))
+    let index = rtnl::index(handle, link).await?;
+    let request = handle.address().replace_ip(index, address.addr().into(), address.prefix_len());
+    request.execute().await.with_context(|| format!("add address {address} to link {link}"))
 }

@@ -27,7 +27,7 @@ pub(crate) fn make(switch: &Init, lab_network: &Network) -> Result<()> {
             let bridge = add_bridge(handle, &segment.name).await?;
             if segment.is_public {
                 // A bridge without its own MAC address takes that of a port, which changes when machines boot.
-                let with_mac = LinkUnspec::new_with_index(bridge).address(mac(segment.gateway().addr())).build();
+                let with_mac = LinkUnspec::new_with_ifindex(bridge).address(mac(segment.gateway().addr())).build();
                 handle.link().set(with_mac).execute().await.context("set the MAC address of the gateway")?;
                 add_address(handle, &segment.name, segment.gateway()).await?;
             }
@@ -47,7 +47,7 @@ pub(crate) fn plug_in(switch: &Init, machine: &Init, host: &Host) -> Result<()> 
             let peer = LinkUnspec::new_with_name(&name).address(mac(interface.address.addr()));
             let peer = peer.setns_by_fd(far.as_fd().as_raw_fd()).build();
             let bridge = rtnl::index(handle, &interface.segment).await?;
-            let pair = LinkVeth::new(&port, &name).set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
+            let pair = LinkVeth::new(&port, &name).set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]));
             let added = handle.link().add(pair.mtu(interface.mtu).controller(bridge).up().build()).execute().await;
             added.with_context(|| format!("add veth pair {port} and {name}"))?;
         }

@@ -298,7 +298,7 @@ mod tests {
                 for (_, trusted) in nodes {
                     let mut roots = rustls::RootCertStore::empty();
                     roots.add(parse(trusted).remove(0)).unwrap();
-                    let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
+                    let provider = std::sync::Arc::new(crate::tls_provider::ring());
                     let verifier =
                         rustls::server::WebPkiClientVerifier::builder_with_provider(roots.into(), provider).build();
                     let since = now.duration_since(SystemTime::UNIX_EPOCH).unwrap();

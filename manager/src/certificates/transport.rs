@@ -27,7 +27,7 @@ impl AcmeTransport {
     /// `roots_pem`: the certificates to trust; empty: those of the system.
     pub(super) fn new(roots_pem: &str) -> reqwest::Result<Self> {
         // Fails only if another part of the binary has done the same.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = crate::tls_provider::ring().install_default();
         let mut builder = reqwest::Client::builder().https_only(true).timeout(TIMEOUT);
         if !roots_pem.is_empty() {
             builder = builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(roots_pem.as_bytes())?);

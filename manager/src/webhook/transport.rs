@@ -43,7 +43,7 @@ pub(crate) async fn post(url: &str, payload: Payload) -> Result<(), DeliveryFail
 
 async fn request(url: &Url, Payload { headers, body }: Payload) -> reqwest::Result<reqwest::Response> {
     // Fails only if another part of the binary has done the same.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = crate::tls_provider::ring().install_default();
     // A redirect would let the target choose where the manager connects to.
     let mut client = reqwest::Client::builder().user_agent("skep").timeout(TIMEOUT).redirect(redirect::Policy::none());
     if url.scheme() == "http" {

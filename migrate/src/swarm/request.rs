@@ -226,7 +226,7 @@ fn network_in(network: &Network) -> ImportedObject {
     let Ipam { driver: ipam_driver, configs } = network.ipam.clone().or(spec.ipam).unwrap_or_default();
     let configs = configs.iter().filter(|config| !config.subnet.is_empty()).map(|config| {
         // No packet of an overlay network uses its IPv6 gateway, so the default is enough.
-        let gateway = Some(&config.gateway).filter(|_| !config.subnet.contains(':'));
+        let gateway = (!config.subnet.contains(':')).then_some(&config.gateway);
         json!({
             "Subnet": config.subnet, "IPRange": config.range, "Gateway": gateway, "AuxiliaryAddresses": config.reserved,
         })

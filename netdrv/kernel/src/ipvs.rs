@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use netlink_sys::protocols::NETLINK_GENERIC;
+use libc::NETLINK_GENERIC;
 use rustix::io::Errno;
 
 use crate::netlink::{self, Attributes, F_ACK, F_DUMP, F_REQUEST, Writer};

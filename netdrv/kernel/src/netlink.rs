@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_send_buffer_size_force, set_socket_timeout};
 use rustix::net::{RecvFlags, SendFlags};
@@ -251,7 +251,7 @@ impl Socket {
     }
 
     /// Opens a socket for another netlink protocol.
-    pub(crate) fn on(protocol: isize) -> Result<Self, Error> {
+    pub(crate) fn on(protocol: i32) -> Result<Self, Error> {
         let open = || {
             let socket = netlink_sys::Socket::new(protocol)?;
             // Errors contain the kernel's message, but not the request, which can be long.

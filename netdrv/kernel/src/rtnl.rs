@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use futures::StreamExt;
-use rtnetlink::packet_route::link::LinkAttribute;
+use rtnetlink::LinkUnspec;
 use rustix::io::Errno;
 
 use crate::ns::{self, Namespace};
@@ -53,7 +53,7 @@ pub async fn connect<T, E: From<Error>>(
     };
     let (connection, handle, _) = opened.map_err(Error::Socket)?;
     tokio::select! {
-        // If the socket fails, requests end as if they had succeeded. So the end of the connection has priority.
+        // If the socket fails, all requests fail with it. The end of the connection has priority, as it is the cause.
         biased;
         _ = tokio::time::timeout(DEADLINE, connection) => Err(Error::NoAnswer.into()),
         result = requests(&handle) => result,
@@ -63,7 +63,7 @@ pub async fn connect<T, E: From<Error>>(
 /// The index of the link of that name.
 pub async fn index(handle: &Handle, name: &str) -> Result<u32, Error> {
     let failed = |why| Error::Link { what: format!("find link {name}"), why };
-    match handle.link().get().match_name(name).execute().next().await {
+    match handle.link().dump().match_name(name).execute().next().await {
         Some(Ok(link)) => Ok(link.header.index),
         Some(Err(error)) => Err(failed(error.to_string())),
         None => Err(failed("the answer can't be read".to_owned())),
@@ -72,11 +72,9 @@ pub async fn index(handle: &Handle, name: &str) -> Result<u32, Error> {
 
 /// Deletes the link of that name, if it exists.
 pub async fn remove_link(handle: &Handle, name: &str) -> Result<(), Error> {
-    let mut request = handle.link().del(0);
-    request.message_mut().attributes.push(LinkAttribute::IfName(name.to_owned()));
-    match request.execute().await {
+    match handle.link().del(LinkUnspec::new_with_name(name).build()).execute().await {
         Ok(()) => Ok(()),
-        Err(rtnetlink::Error::NetlinkError(error)) if -error.raw_code() == Errno::NODEV.raw_os_error() => Ok(()),
+        Err(rtnetlink::Error::NetlinkError(error)) if -error.code == Errno::NODEV.raw_os_error() => Ok(()),
         Err(error) => Err(Error::Link { what: format!("delete link {name}"), why: error.to_string() }),
     }
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use futures::FutureExt;
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use libc::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
@@ -163,13 +163,9 @@ impl Watcher {
     }
 }
 
-fn open(
-    namespace: &Namespace,
-    protocol: isize,
-    groups: impl Iterator<Item = u32> + Send,
-) -> Result<netlink_sys::Socket> {
+fn open(namespace: &Namespace, protocol: i32, groups: impl Iterator<Item = u32> + Send) -> Result<netlink_sys::Socket> {
     let opened = namespace.run(|| {
-        let mut socket = netlink_sys::Socket::new(protocol)?;
+        let socket = netlink_sys::Socket::new(protocol)?;
         socket.bind_auto()?;
         for group in groups {
             socket.add_membership(group)?;

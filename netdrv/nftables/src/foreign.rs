@@ -67,3 +67,10 @@ pub enum Instruction {
     /// It may match or not, and may change the registers.
     Unknown,
 }
+
+impl Instruction {
+    /// A match for one range of destination ports.
+    pub fn port_range(ports: RangeInclusive<u16>) -> Self {
+        Self::Ports(vec![ports])
+    }
+}

@@ -87,21 +87,21 @@ pub(crate) async fn configure_link(
             .await
             .context("set the tunnel's link up")?;
 
-        let mut address = handle.address().add(index, own.address, if own.address.is_ipv4() { 32 } else { 128 });
+        let mut address = handle.address().add_ip(index, own.address, if own.address.is_ipv4() { 32 } else { 128 });
         let mut route = if own.address.is_ipv4() {
-            RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).build()
+            RouteMessageBuilder::<Ipv4Addr>::new_static().output_interface(index).build()
         } else {
             // The address could not be used until duplicate address detection is complete.
-            address.message_mut().header.flags = AddressHeaderFlags::Nodad;
-            RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index).build()
+            address.message_mut().header.flags = AddressHeaderFlags::NoDad;
+            RouteMessageBuilder::<Ipv6Addr>::new_static().output_interface(index).build()
         };
         address.execute().await.with_context(|| format!("add address {} to the tunnel's link", own.address))?;
         // The kernel takes the first address as the source of connections.
         if let Some(probe) = probe_address(own.address) {
-            let added = handle.address().add(index, probe.into(), 32).execute().await;
+            let added = handle.address().add_ip(index, probe.into(), 32).execute().await;
             added.with_context(|| format!("add address {probe} to the tunnel's link"))?;
         }
-        route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Advmss(MAX_SEGMENT)]));
+        route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::AdvMss(MAX_SEGMENT)]));
         handle.route().add(route).execute().await.context("add the default route to the tunnel's link")
     })
     .await

@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use rcgen::{CertificateParams, CustomExtension, DnType};
 use ring::digest::{SHA256, digest};
 use rustls::ServerConfig;
-use rustls::crypto::ring::{Ticketer, default_provider, sign};
+use rustls::crypto::ring::{Ticketer, sign};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -77,8 +77,8 @@ impl fmt::Debug for Certificates {
 }
 
 pub(super) fn acceptor(certificates: Arc<Certificates>) -> Result<TlsAcceptor, rustls::Error> {
-    let builder =
-        ServerConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions()?;
+    let builder = ServerConfig::builder_with_provider(Arc::new(crate::tls_provider::ring()))
+        .with_safe_default_protocol_versions()?;
     let mut config = builder.with_no_client_auth().with_cert_resolver(certificates);
     config.alpn_protocols = [HTTP2, b"http/1.1", b"http/1.0", ACME].map(Vec::from).into();
     config.ticketer = Ticketer::new()?;
@@ -88,7 +88,9 @@ pub(super) fn acceptor(certificates: Arc<Certificates>) -> Result<TlsAcceptor, r
 fn parse(pair: &KeyPair) -> Option<Arc<CertifiedKey>> {
     let pem = pair.pem.0.as_bytes();
     let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().ok()?;
-    CertifiedKey::from_der(chain, PrivateKeyDer::from_pem_slice(pem).ok()?, &default_provider()).ok().map(Arc::new)
+    CertifiedKey::from_der(chain, PrivateKeyDer::from_pem_slice(pem).ok()?, &crate::tls_provider::ring())
+        .ok()
+        .map(Arc::new)
 }
 
 fn self_signed(name: &str, extension: Option<CustomExtension>) -> io::Result<Arc<CertifiedKey>> {

@@ -112,7 +112,7 @@ impl Tally {
     /// Records a canary request. It is a fault if only a regular task could answer the request.
     pub(super) fn add_canary_request(&self, visit: Visit, is_fault: bool) {
         let next = |last: u8| Some(if is_fault { last.clamp(ANSWERED, BROKEN - 1) + 1 } else { ANSWERED });
-        let _ = self.pages[visit.kind as usize % PAGES].fetch_update(Relaxed, Relaxed, next);
+        let _ = self.pages[visit.kind as usize % PAGES].try_update(Relaxed, Relaxed, next);
     }
 
     /// Whether the last canary request of this kind ended without a fault.

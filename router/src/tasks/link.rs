@@ -122,11 +122,12 @@ impl Link {
     pub(super) fn send(
         &mut self,
         request: Request<Upload>,
-    ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Upload>>>> + use<> {
-        match &mut self.sender {
+    ) -> impl Future<Output = Result<Response<Incoming>, Box<TrySendError<Request<Upload>>>>> + use<> {
+        let response = match &mut self.sender {
             RequestSender::Http1(sender) => Either::Left(sender.try_send_request(request)),
             RequestSender::Http2(sender) => Either::Right(sender.try_send_request(request)),
-        }
+        };
+        response.map(|result| result.map_err(Box::new))
     }
 
     /// Another handle, if the connection carries several requests at a time.

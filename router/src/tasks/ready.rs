@@ -50,7 +50,7 @@ pub(crate) struct ReadyTask {
 impl ReadyTask {
     /// Whether a task that fails gets this safe request. One in each second shows whether it has recovered.
     fn takes_recovery_probe(&self) -> bool {
-        self.unchecked_seconds.fetch_update(Relaxed, Relaxed, |seconds| (seconds > 1).then_some(1)).is_ok()
+        self.unchecked_seconds.try_update(Relaxed, Relaxed, |seconds| (seconds > 1).then_some(1)).is_ok()
     }
 
     pub(super) fn is_failing(&self) -> bool {
@@ -290,11 +290,11 @@ impl Balancer {
         let tasks = self.tasks.read();
         for (task, _) in tasks.iter() {
             task.pools.iter().for_each(|pool| pool.lock().close_idle());
-            let _ = task.avoided_seconds.fetch_update(Relaxed, Relaxed, |seconds| seconds.checked_sub(1));
+            let _ = task.avoided_seconds.try_update(Relaxed, Relaxed, |seconds| seconds.checked_sub(1));
         }
         let goes_on =
             |seconds: u32| (seconds > 0 || usable(&tasks).next().is_none()).then(|| seconds.saturating_add(1));
-        let _ = self.outage_seconds.fetch_update(Relaxed, Relaxed, goes_on);
+        let _ = self.outage_seconds.try_update(Relaxed, Relaxed, goes_on);
         let Some(evidence) = self.evidence.get() else { return };
         evidence.tick();
         let mut locked: Vec<_> =
@@ -307,7 +307,7 @@ impl Balancer {
         compare(&mut siblings.collect::<Vec<_>>());
         for (evidence, task, _) in locked {
             let next = |seconds: u8| Some(if evidence.failing.is_some() { seconds.saturating_add(1) } else { 0 });
-            let _ = task.unchecked_seconds.fetch_update(Relaxed, Relaxed, next);
+            let _ = task.unchecked_seconds.try_update(Relaxed, Relaxed, next);
         }
     }
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use tokio_rustls::TlsConnector;
@@ -18,7 +17,7 @@ use tokio_rustls::TlsConnector;
 /// # Errors
 /// The library supports no version of TLS.
 pub fn task_connector(is_http2: bool) -> io::Result<TlsConnector> {
-    let provider = Arc::new(default_provider());
+    let provider = Arc::new(crate::tls_provider::ring());
     let verifier = Arc::new(AnyCertificate(provider.signature_verification_algorithms.supported_schemes()));
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier);

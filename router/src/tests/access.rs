@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::rig::{ManualTask, OK, Rig, config, get, has, head, mirror, site};
+use crate::tls_provider::ring;
 use crate::{Challenge, Confidential, ForwardAuth, KeyPair, Site, site_of_port};
 
 fn login(credentials: &str) -> String {
@@ -126,7 +127,8 @@ async fn the_name_in_the_handshake_chooses_the_certificate_and_the_host_the_rout
     routes.certificates.insert("a.test".into(), KeyPair::default());
     assert_eq!(rig.server.configure(routes, &["*.a.test".into()]), ["a.test"]);
     for version in [&TLS12, &TLS13] {
-        let client = ClientConfig::builder_with_protocol_versions(&[version]).with_root_certificates(roots.clone());
+        let client = ClientConfig::builder_with_provider(ring().into()).with_protocol_versions(&[version])?;
+        let client = client.with_root_certificates(roots.clone());
         let connector = TlsConnector::from(Arc::new(client.with_no_client_auth()));
         for (name, host, expected, kind) in [
             ("a.test", "closed", "1.1 403", HandshakeKind::Full),
@@ -151,7 +153,7 @@ async fn only_a_ca_gets_the_certificate_of_a_challenge() -> Result<()> {
     let (rig, proof) = (Rig::new(config)?, ring::digest::digest(&ring::digest::SHA256, b"t.key"));
     for (protocol, expected) in [("acme-tls/1", proof.as_ref()), ("h2", b"unknown.invalid")] {
         // TLS 1.2 sends the certificate unencrypted.
-        let client = ClientConfig::builder_with_protocol_versions(&[&TLS12]);
+        let client = ClientConfig::builder_with_provider(ring().into()).with_protocol_versions(&[&TLS12])?;
         let mut client = client.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
         client.alpn_protocols = vec![protocol.into()];
         let (mut hello, mut answer) = (Vec::new(), Vec::new());
@@ -170,8 +172,8 @@ async fn a_task_with_tls_gets_each_host_name_in_its_handshake() -> Result<()> {
     let (key, listener) = (rcgen::KeyPair::generate()?, tokio::net::TcpListener::bind("127.0.0.1:0").await?);
     let certificate = rcgen::CertificateParams::new(["other".to_owned()])?.self_signed(&key)?;
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(key.serialize_der().into());
-    let server =
-        rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(vec![certificate.into()], key)?;
+    let server = rustls::ServerConfig::builder_with_provider(ring().into()).with_safe_default_protocol_versions()?;
+    let server = server.with_no_client_auth().with_single_cert(vec![certificate.into()], key)?;
     let (acceptor, task) = (tokio_rustls::TlsAcceptor::from(Arc::new(server)), listener.local_addr()?);
     let rig = Rig::new(config([Site { tls_tasks: [task.to_string()].into(), ..site("*.test", &[task]) }]))?;
     let mut idle = Vec::new();

@@ -22,6 +22,7 @@ const MAX_FILE: u64 = 1 << 20;
 /// Creates the client.
 pub(crate) fn client(builder: ClientBuilder, endpoint: &Endpoint, settings: &Settings) -> Result<Client> {
     // Fails if another part of the process already installed a provider.
+    #[expect(deprecated, reason = "ring lacks post-quantum algorithms, but it is the only provider in the binary")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let wrong = |why: String| Error::Certificates { registry: endpoint.host.clone(), why };
     let unreadable = |error: io::Error| wrong(error.to_string());

@@ -140,7 +140,7 @@ impl Converter<'_> {
                 }
             }
             attachments.push(NetworkAttachmentConfig {
-                aliases: Some(aliases).filter(|_| !PREDEFINED.contains(&target.as_str())),
+                aliases: (!PREDEFINED.contains(&target.as_str())).then_some(aliases),
                 target: Some(target),
                 driver_opts: options(&settings.driver_opts),
             });

@@ -15,6 +15,8 @@ use crate::ui::upload::{self, stream};
 
 /// Maximum number of files and directories. Nodes refuse archives with more members.
 const MAX_ENTRIES: usize = 10_000;
+/// Maximum number of directories that are open at once. A layout has three levels, but any directory can be given.
+const MAX_OPEN: usize = 10;
 
 /// Streams the directory as a tar archive. It contains the files in the order of their names, without entries for
 /// directories. If a file can't be read completely, the stream ends with an error.
@@ -36,7 +38,7 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
         );
     }
     let mut files = Vec::new();
-    for (count, entry) in WalkDir::new(dir).min_depth(1).into_iter().enumerate() {
+    for (count, entry) in WalkDir::new(dir).min_depth(1).max_open(MAX_OPEN).into_iter().enumerate() {
         let entry = entry.with_context(|| format!("{} can't be read", dir.display()))?;
         if count >= MAX_ENTRIES {
             bail!("{} has more than {MAX_ENTRIES} files and directories, the maximum that a node loads", dir.display());

@@ -15,8 +15,8 @@ pub(super) async fn commit(directory: &Path) -> Option<String> {
     // The files may come from anybody, and the settings of a repository can name programs for Git to run.
     let settings = git(directory, "config --list --null --show-scope --name-only", &[]).await?;
     let settings: Vec<&str> = settings.split('\0').collect();
-    let is_filter = |setting: &&[&str]| !matches!(setting[0], "system" | "global") && setting[1].starts_with("filter.");
-    let filters = settings.chunks_exact(2).filter(is_filter).map(|setting| setting[1]);
+    let is_filter = |[scope, name]: &&[&str; 2]| !matches!(*scope, "system" | "global") && name.starts_with("filter.");
+    let filters = settings.as_chunks().0.iter().filter(is_filter).map(|[_, name]| *name);
     let cleared: Vec<&str> = filters.chain(["core.fsmonitor"]).collect();
     let status = "status --porcelain=v2 --branch --untracked-files=normal --ignore-submodules=dirty";
     // Before version 2.31, Git ignores settings in variables.

@@ -23,6 +23,7 @@ pub(super) fn client() -> io::Result<Client> {
 
 fn finish(builder: reqwest::ClientBuilder) -> io::Result<Client> {
     // Another part of the process may have installed a crypto provider already.
+    #[expect(deprecated, reason = "ring lacks post-quantum algorithms, but it is the only provider in the binary")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = builder
         .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))

@@ -34,7 +34,7 @@ enum Gap {
     #[error("node {} did not answer within {TIMEOUT:?}", .0.name)]
     Late(EngineNode),
     #[error("{}", failure(.0, .1))]
-    Failed(EngineNode, ApiError),
+    Failed(EngineNode, Box<ApiError>),
 }
 
 /// The history of the node in the query, or of all `nodes`.
@@ -84,7 +84,7 @@ async fn ask(
         history.ok_or_else(|| invalid(&node, format_args!("it is not the history that was asked for")))
     };
     match tokio::time::timeout(TIMEOUT, read).await {
-        Ok(result) => result.map_err(|error| Gap::Failed(node, error)),
+        Ok(result) => result.map_err(|error| Gap::Failed(node, Box::new(error))),
         Err(_) => Err(Gap::Late(node)),
     }
 }

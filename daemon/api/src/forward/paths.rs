@@ -32,7 +32,7 @@ enum MeasurementError {
     #[error("{} is down", .0.name)]
     NodeDown(EngineNode),
     #[error("not measured: {}", failure(.node, .error))]
-    Request { node: EngineNode, error: ApiError },
+    Request { node: EngineNode, error: Box<ApiError> },
 }
 
 /// The paths from the node in the query, or from all `nodes`.
@@ -75,7 +75,7 @@ async fn ask(forwarder: &Forwarder, node: &EngineNode) -> Result<Vec<MeasuredPat
         get(forwarder, node, MAX_VERSION, &uri).await
     };
     let parse = |answer| serde_json::from_value(answer).map_err(|_| invalid(node, format_args!("it is not a list")));
-    answer.and_then(parse).map_err(|error| MeasurementError::Request { node: node.clone(), error })
+    answer.and_then(parse).map_err(|error| MeasurementError::Request { node: node.clone(), error: Box::new(error) })
 }
 
 /// Two nodes, as the managers know them.

@@ -1,7 +1,5 @@
 //! Tests of the requests of an append stream.
 
-use futures::StreamExt as _;
-
 use super::super::types::{Entry, LeaderId, LogId, Payload};
 use super::*;
 

@@ -192,8 +192,8 @@ impl Cluster {
         }
         let first = cluster.running(0).unwrap();
         first.raft.bootstrap().await.unwrap();
-        for node in 1..count {
-            first.raft.add_member(cluster.managers[node].raft_id, &address(node)).await.unwrap();
+        for (node, manager) in cluster.managers.iter().enumerate().skip(1) {
+            first.raft.add_member(manager.raft_id, &address(node)).await.unwrap();
         }
         cluster
     }

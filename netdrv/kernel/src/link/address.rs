@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
-use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo};
+use netlink_packet_route::address::{AddressAttribute, AddressCacheInfo, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::{Handle, IpNet, Result};
@@ -24,7 +24,7 @@ impl Handle {
         let what = || format!("add address {net} to link {device}");
         let mut message = message(device, net);
         if net.addr().is_ipv6() {
-            message.header.flags = AddressHeaderFlags::Nodad;
+            message.header.flags = AddressHeaderFlags::NoDad;
         }
         self.act(RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_EXCL, what).await
     }
@@ -33,7 +33,7 @@ impl Handle {
     /// interfaces show `label` instead of the name of the link.
     pub async fn lease_address(&self, device: u32, net: IpNet, label: &str, seconds: u32) -> Result<()> {
         let what = || format!("add address {net} to link {device}");
-        let (mut message, mut lifetime) = (message(device, net), CacheInfo::default());
+        let (mut message, mut lifetime) = (message(device, net), AddressCacheInfo::default());
         (lifetime.ifa_valid, lifetime.ifa_preferred) = (seconds, seconds);
         message.attributes.extend([AddressAttribute::Label(label.to_owned()), AddressAttribute::CacheInfo(lifetime)]);
         self.act(RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE, what).await

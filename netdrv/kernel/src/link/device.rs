@@ -223,7 +223,7 @@ impl Handle {
         for end in [&mut message, &mut other] {
             end.attributes.extend([LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)]);
         }
-        self.create(message, InfoKind::Veth, Some(InfoData::Veth(InfoVeth::Peer(other))), what).await?;
+        self.create(message, InfoKind::Veth, Some(InfoData::Veth(vec![InfoVeth::Peer(other)])), what).await?;
         if !peer.up && peer.master.is_none() {
             return Ok(());
         }
@@ -301,7 +301,7 @@ impl Handle {
     pub async fn set_port(&self, index: u32, port: &Port) -> Result<()> {
         let flags = [
             port.learning.map(InfoBridgePort::Learning),
-            port.neigh_suppress.map(InfoBridgePort::NeighSupress),
+            port.neigh_suppress.map(InfoBridgePort::NeighSuppress),
             port.hairpin.map(InfoBridgePort::HairpinMode),
             port.flood.map(InfoBridgePort::UnicastFlood),
             port.multicast_flood.map(InfoBridgePort::MulticastFlood),

@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_core::{NetlinkBuffer, Parseable as _};
+use netlink_packet_core::NetlinkBuffer;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
     InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVxlan, LinkAttribute, LinkFlags, LinkHeader, LinkInfo,
-    LinkMessage, LinkMessageBuffer,
+    LinkMessage,
 };
 
 use super::device::named;
@@ -93,10 +93,7 @@ impl Handle {
     async fn header(&self, name: &str) -> Result<LinkHeader> {
         let what = || format!("find link {name}");
         let get = RouteNetlinkMessage::GetLink(named(name, what)?);
-        let parse = |bytes: &[u8]| {
-            let payload = NetlinkBuffer::new_checked(bytes).ok()?.payload();
-            LinkHeader::parse(&LinkMessageBuffer::new_checked(payload).ok()?).ok()
-        };
+        let parse = |bytes: &[u8]| LinkHeader::parse(NetlinkBuffer::new(bytes).ok()?.payload()).ok();
         self.query_bytes(get, false, what, parse).await?.pop().ok_or_else(|| Error::Unexpected(what()))
     }
 }
@@ -169,7 +166,7 @@ fn port_of(data: &[InfoBridgePort]) -> Port {
     for item in data {
         match item {
             InfoBridgePort::Learning(v) => port.learning = Some(*v),
-            InfoBridgePort::NeighSupress(v) => port.neigh_suppress = Some(*v),
+            InfoBridgePort::NeighSuppress(v) => port.neigh_suppress = Some(*v),
             InfoBridgePort::HairpinMode(v) => port.hairpin = Some(*v),
             InfoBridgePort::UnicastFlood(v) => port.flood = Some(*v),
             InfoBridgePort::MulticastFlood(v) => port.multicast_flood = Some(*v),

@@ -205,6 +205,7 @@ impl Handle {
 
 fn failed_to(what: String, failed: Failed) -> Error {
     match failed {
+        Failed::Unencodable => Error::Invalid { what, why: "a value does not fit into a netlink message" },
         Failed::Refused(errno) => Error::from_errno(what, errno),
         Failed::TimedOut => Error::TimedOut(what),
         Failed::Interrupted => Error::Interrupted(what),

@@ -1,6 +1,6 @@
 //! Neighbour entries (which Ethernet address has an IP address) and forwarding entries (where an Ethernet address is).
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::neighbour::{
@@ -143,7 +143,7 @@ fn fdb_message(entry: &Fdb) -> NeighbourMessage {
         FdbTarget::Bridge => {
             message.header.flags = NeighbourFlags::Controller;
             // The bridge calls this state "static". "Permanent" would make it an address of the bridge itself.
-            message.header.state = NeighbourState::Noarp;
+            message.header.state = NeighbourState::NoArp;
         }
     }
     message
@@ -157,7 +157,7 @@ fn pick_fdb(message: RouteNetlinkMessage) -> Option<Fdb> {
     let in_bridge = message.attributes.iter().any(|attribute| matches!(attribute, NeighbourAttribute::Controller(_)));
     let target = match (own, in_bridge, message.header.state) {
         (true, _, NeighbourState::Permanent) => FdbTarget::Tunnel { remote: destination(&message)? },
-        (false, true, NeighbourState::Noarp) => FdbTarget::Bridge,
+        (false, true, NeighbourState::NoArp) => FdbTarget::Bridge,
         _ => return None,
     };
     Some(Fdb { device: message.header.ifindex, mac: mac(&message)?, target })
@@ -167,12 +167,6 @@ fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
     message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(a)) => Some(IpAddr::V4(*a)),
         NeighbourAttribute::Destination(NeighbourAddress::Inet6(a)) => Some(IpAddr::V6(*a)),
-        // For bridge messages, the library does not know the address family, so it is derived from the length.
-        NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => match bytes.as_slice() {
-            bytes if bytes.len() == 4 => Some(IpAddr::V4(Ipv4Addr::from(<[u8; 4]>::try_from(bytes).ok()?))),
-            bytes if bytes.len() == 16 => Some(IpAddr::V6(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?))),
-            _ => None,
-        },
         _ => None,
     })
 }

@@ -149,7 +149,7 @@ fn route_message(route: &Route) -> RouteMessage {
     header.scope = route.scope;
     header.kind = route.kind;
     if route.onlink {
-        header.flags |= RouteFlags::Onlink;
+        header.flags |= RouteFlags::OnLink;
     }
     if route.destination.prefix_len() > 0 {
         message.attributes.push(RouteAttribute::Destination(route.destination.addr().into()));
@@ -178,7 +178,7 @@ fn pick_route(message: RouteNetlinkMessage) -> Option<Route> {
     };
     let mut route = Route::to(all);
     route.table = header.table.into();
-    route.onlink = header.flags.contains(RouteFlags::Onlink);
+    route.onlink = header.flags.contains(RouteFlags::OnLink);
     route.scope = header.scope;
     route.kind = header.kind;
     for attribute in &message.attributes {
@@ -229,7 +229,7 @@ fn rule_message(rule: &Rule) -> RuleMessage {
         message.header.dst_len = net.prefix_len();
         message.attributes.push(RuleAttribute::Destination(net.addr()));
     }
-    message.attributes.extend(rule.input.clone().map(RuleAttribute::Iifname));
+    message.attributes.extend(rule.input.clone().map(RuleAttribute::IifName));
     message.attributes.extend(rule.priority.map(RuleAttribute::Priority));
     message
 }
@@ -257,7 +257,7 @@ fn pick_rule(message: RouteNetlinkMessage) -> Option<Rule> {
             RuleAttribute::Table(table) => rule.table = table,
             RuleAttribute::FwMark(v) => mark = Some(v),
             RuleAttribute::FwMask(v) => mask = Some(v),
-            RuleAttribute::Iifname(name) => rule.input = Some(name),
+            RuleAttribute::IifName(name) => rule.input = Some(name),
             RuleAttribute::Priority(v) => rule.priority = Some(v),
             RuleAttribute::Source(address) => rule.source = IpNet::new(address, header.src_len).ok(),
             RuleAttribute::Destination(address) => rule.destination = IpNet::new(address, header.dst_len).ok(),

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage};
+use libc::NETLINK_ROUTE;
+use netlink_packet_core::{Emitable as _, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{RecvFlags, SendFlags, recv, send};
@@ -28,6 +28,8 @@ const TYPE_DONE: u16 = 3;
 /// Why a request failed.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Failed {
+    /// The request was not sent, because netlink can't represent one of its values.
+    Unencodable,
     /// The kernel refused the request.
     Refused(Errno),
     /// The kernel did not answer.
@@ -68,11 +70,17 @@ impl Socket {
         if self.outbox.len() > FLUSH_SIZE {
             self.flush();
         }
-        let (sequence, bytes) = self.numbered(message, flags);
-        self.last = self.outbox.len();
-        self.outbox.extend(bytes);
-        self.posted.push(sequence);
-        sequence
+        match self.numbered(message, flags) {
+            Ok(bytes) => {
+                self.last = self.outbox.len();
+                self.outbox.extend(bytes);
+                self.posted.push(self.sequence);
+            }
+            Err(failed) => {
+                self.outcomes.insert(self.sequence, Err(failed));
+            }
+        }
+        self.sequence
     }
 
     /// The result of a request. Sends the outbox if the request is still in it.
@@ -89,17 +97,17 @@ impl Socket {
         self.outcomes.remove(&sequence);
     }
 
-    fn numbered(&mut self, message: RouteNetlinkMessage, flags: u16) -> (u32, Vec<u8>) {
+    /// Encodes a request with the next sequence number.
+    fn numbered(&mut self, message: RouteNetlinkMessage, flags: u16) -> std::result::Result<Vec<u8>, Failed> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
         request.header.sequence_number = self.sequence;
-        request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
+        let mut bytes = Vec::new();
+        request.emit(&mut bytes).map_err(|_| Failed::Unencodable)?;
         // Messages are aligned to four bytes.
         bytes.resize(bytes.len().next_multiple_of(4), 0);
-        (self.sequence, bytes)
+        Ok(bytes)
     }
 
     /// Sends the outbox and stores the results.
@@ -139,7 +147,8 @@ impl Socket {
         mut pick: impl FnMut(&[u8]) -> Option<T>,
     ) -> std::result::Result<Vec<T>, Failed> {
         self.flush();
-        let (sequence, bytes) = self.numbered(message, if dump { NLM_F_DUMP } else { 0 });
+        let bytes = self.numbered(message, if dump { NLM_F_DUMP } else { 0 })?;
+        let sequence = self.sequence;
         let (mut found, mut interrupted) = (Vec::new(), false);
         self.exchange(&bytes, MAX_DATAGRAM, |message, head| {
             if head.sequence != sequence {

@@ -134,7 +134,7 @@ fn decode_match(name: &str, revision: u32, info: &[u8]) -> Option<Vec<Instructio
         ("tcp" | "udp", 0) => {
             let (inverted, flags) = info.get(8..if name == "tcp" { 12 } else { 9 })?.split_last()?;
             let is_complete = (word(0)?, word(2)?) == (0, u16::MAX) && flags.iter().all(|flag| *flag == 0);
-            (*inverted == 0).then_some((Instruction::Ports(vec![word(4)?..=word(6)?]), is_complete))?
+            (*inverted == 0).then_some((Instruction::port_range(word(4)?..=word(6)?), is_complete))?
         }
         // The direction (1: destination), a count, 15 ports, 15 marks for the start of a range, and the inversion.
         ("multiport", 1) if (*info.first()?, *info.get(47)?) == (1, 0) => {
@@ -175,7 +175,7 @@ mod tests {
         let ssh = |bytes| info(16, &[(2, u16::MAX), (4, 22), (6, 22)], bytes);
         let list = |bytes| info(48, &[(2, 80), (4, 6000), (6, 6007)], bytes);
         let state = |conditions, inverted, states| info(168, &[(146, conditions), (148, inverted), (150, states)], &[]);
-        let (port, new) = (Ports(vec![22..=22]), State { new: true, translated: false });
+        let (port, new) = (Instruction::port_range(22..=22), State { new: true, translated: false });
         let ports = Ports(vec![80..=80, 6000..=6007, 6007..=6007]);
         let cases = [
             ("--dport 22", "tcp", 0, ssh(&[]), Some(vec![port.clone()])),

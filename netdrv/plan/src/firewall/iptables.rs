@@ -132,7 +132,7 @@ impl OwnRule {
             rule.read.push(Instruction::Equal { from: 0, value, invert: false });
         }
         rule.written = rule.written.expr(Expr::IptablesTcpPort(listener.port()));
-        rule.read.push(Instruction::Ports(vec![listener.port()..=listener.port()]));
+        rule.read.push(Instruction::port_range(listener.port()..=listener.port()));
         rule.verdict(Verdict::Accept)
     }
 

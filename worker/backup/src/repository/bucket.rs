@@ -80,6 +80,7 @@ impl Bucket {
             _ => return Err(invalid("give both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or none of them")),
         };
         // Fails if another part of the process already installed a provider.
+        #[expect(deprecated, reason = "ring lacks post-quantum algorithms, but it is the only provider in the binary")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = Client::builder()
             .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))

@@ -65,12 +65,12 @@ impl LogWriter {
         let path = self.directory.join(file_name(self.number));
         let file = OpenOptions::new().read(true).append(true).open(path)?;
         self.size = file.metadata()?.len();
-        let mut last = [b'\n'];
+        let mut last = *b"\n";
         if let Some(at) = self.size.checked_sub(1) {
             file.read_exact_at(&mut last, at)?;
         }
         self.file = Some(file);
-        Ok(last == [b'\n'])
+        Ok(last == *b"\n")
     }
 
     /// Writes records (text, and whether the line is complete) of one stream, all with the same time.

@@ -9,7 +9,7 @@ use std::io::{self, BufReader, Cursor, Read, Write};
 use std::rc::Rc;
 
 use bytes::{Buf, Bytes};
-use gix::protocol::transport::client::blocking_io::http::{GetResponse, Http, PostBodyDataKind, PostResponse};
+use gix_transport::client::blocking_io::http::{GetResponse, Http, PostBodyDataKind, PostResponse};
 use reqwest::{Client, Method, RequestBuilder, Response, Url, header};
 use skep_registry::redirect::Redirects;
 use tokio::runtime::Handle;

@@ -68,7 +68,9 @@ struct Chain {
 impl Pack {
     /// Opens a pack, and computes the id of each object.
     pub(super) fn open(path: &Path, stop: CancellationToken) -> io::Result<Self> {
-        let entries = data::File::at(path, HASH).map_err(failed)?.with_alloc_limit_bytes(Some(MAX_DELTA_MEMORY));
+        let limit = Some(MAX_DELTA_MEMORY as u64);
+        let limits = data::DecodeLimits { max_entry_bytes: limit, max_decode_workspace_bytes: limit };
+        let entries = data::File::at(path, HASH).map_err(failed)?.with_decode_limits(limits);
         if entries.num_objects() > MAX_OBJECTS {
             return Err(too_large(&format!("it has more than {MAX_OBJECTS} files and directories")));
         }

@@ -11,14 +11,15 @@ use gix::bstr::BString;
 use gix::progress::Discard;
 use gix::protocol::fetch::{Arguments, Response};
 use gix::protocol::ls_refs::RefPrefixes;
-use gix::protocol::transport::client::blocking_io::HandleProgress;
-use gix::protocol::transport::client::blocking_io::http::Transport;
-use gix::protocol::transport::{Protocol, Service};
 use gix::protocol::{Command, Handshake, LsRefsCommand, command};
+use gix_transport::client::blocking_io::HandleProgress;
+use gix_transport::client::blocking_io::http::Transport;
+use gix_transport::{Protocol, Service};
 use reqwest::Url;
 
 use super::errors::{failed, invalid};
 use super::http::HttpBackend;
+use super::pack::HASH;
 
 /// Maximum size of the compressed files of a commit. They are written to disk.
 const MAX_PACK: u64 = 4 << 30;
@@ -90,7 +91,7 @@ impl Remote {
             arguments.deepen(1);
         }
         let mut answer = arguments.send(&mut self.transport, true).map_err(failed)?;
-        if !Response::from_line_reader(version, &mut answer, true, false).map_err(failed)?.has_pack() {
+        if !Response::from_line_reader(version, HASH, &mut answer, true, false).map_err(failed)?.has_pack() {
             return Err(invalid(format!("the server has no commit {commit}")));
         }
         self.backend.allow(MAX_PACK.min(max_bytes));

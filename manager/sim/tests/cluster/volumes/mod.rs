@@ -223,8 +223,7 @@ fn a_plan_says_that_the_same_service_of_another_stack_writes_to_a_directory() {
 fn a_plan_names_backups_that_end_or_fail_and_options_that_cannot_change() {
     let with = |name, labels: &[(&str, &str)], device: &str| {
         let mut spec = mounting(name, 1, &["data"]);
-        let driver =
-            Some(Driver { options: map(&[("device", device)]), ..Driver::default() }).filter(|_| !device.is_empty());
+        let driver = (!device.is_empty()).then(|| Driver { options: map(&[("device", device)]), ..Driver::default() });
         let options = container(&mut spec).mounts[0].volume.get_or_insert_default();
         (options.labels, options.driver) = (map(labels), driver);
         spec

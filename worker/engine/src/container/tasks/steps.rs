@@ -382,7 +382,7 @@ impl Containers {
         self.protect_directories(container.spec.iter_mut().flat_map(|spec| &mut spec.mounts));
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         let service = container.name.split('.').next().unwrap_or_default();
-        let owning_service = Some(service).filter(|_| !container.spec.as_ref().is_some_and(ContainerSpec::is_idle));
+        let owning_service = (!container.spec.as_ref().is_some_and(ContainerSpec::is_idle)).then_some(service);
         volumes::mark_for_task(&container.id, owning_service, &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();
         let has_own_processes = container.spec.as_ref().is_none_or(|spec| spec.pid_mode.is_empty());

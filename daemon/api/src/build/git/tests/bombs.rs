@@ -2,6 +2,7 @@
 
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
+use gix::odb::pack::data::DecodeLimits;
 use gix::odb::pack::data::entry::Header;
 
 use super::*;
@@ -173,10 +174,11 @@ async fn measured_process() {
     let result = if source.starts_with("http") {
         fetch_with(&source, None).await.map(|files| fs::metadata(files.path().join("file")).unwrap().len())
     } else {
-        let options =
-            gix::odb::pack::bundle::write::Options { alloc_limit_bytes: Some(16 * MIB), ..Default::default() };
+        let limit = Some(16 * MIB as u64);
+        let decode_limits = DecodeLimits { max_entry_bytes: limit, max_decode_workspace_bytes: limit };
+        let options = gix::odb::pack::bundle::write::Options { decode_limits, ..Default::default() };
         let (mut pack, directory) = (BufReader::new(File::open(&source).unwrap()), Path::new(&source).parent());
-        let (progress, stop, no_bases) = (&mut gix::progress::Discard, &false.into(), None::<gix::objs::find::Never>);
+        let (progress, stop, no_bases) = (&mut gix::progress::Discard, &|| false, None::<gix::objs::find::Never>);
         let written =
             gix::odb::pack::Bundle::write_to_directory(&mut pack, directory, progress, stop, no_bases, HASH, options);
         written.map(|_| 0).map_err(|error| format!("{error:#}"))
@@ -256,10 +258,10 @@ fn the_index_of_gix_needs_too_much_memory() {
         fs::write(&path, pack).unwrap();
         measure(&path.to_string_lossy())
     };
-    // Its limit of 16 MiB applies to each buffer, not to their sum.
+    // Its limit of 16 MiB applies to each delta, not to the bases that it holds.
     let (bytes, result) = index(tree_of_deltas());
     assert!(bytes > 100 * MIB, "{} MiB, {result}", bytes / MIB);
     // It refuses a file that is larger than the limit.
     let (_, result) = index(zeros(17 * MIB, |_| {}));
-    assert!(result.contains("too large"), "{result}");
+    assert!(result.contains("exceeds the configured limit"), "{result}");
 }
