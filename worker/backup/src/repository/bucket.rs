@@ -69,6 +69,8 @@ impl Bucket {
         let style = if endpoint.is_some() { UrlStyle::Path } else { UrlStyle::VirtualHost };
         let endpoint = endpoint.cloned().unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
         let url = Url::parse(&endpoint).map_err(|error| invalid(format!("endpoint {endpoint}: {error}")))?;
+        // The path counts only up to its last slash, because existing repositories were written that way.
+        let url = url.join(".").unwrap_or(url);
         let address = Address::new(url, style, name.to_owned(), region.to_owned())
             .map_err(|_| invalid(format!("endpoint {endpoint}: it must begin with http:// or https://")))?;
         let credentials = match (setting(&["AWS_ACCESS_KEY_ID"]), setting(&["AWS_SECRET_ACCESS_KEY"])) {
@@ -243,4 +245,19 @@ fn listed(entry: &str) -> Option<Listed> {
     let size = element(entry, "Size").and_then(|size| size.parse().ok()).unwrap_or(u32::MAX);
     let modified = element(entry, "LastModified").and_then(|time| time.parse::<Timestamp>().ok());
     Some(Listed { id, size, modified: modified.map(SystemTime::from) })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_path_of_an_endpoint_counts_up_to_its_last_slash() {
+        for (path, expected) in [("", "/shop/"), ("/shop", "/shop/"), ("/s3/", "/s3/shop/")] {
+            let settings = BTreeMap::from([("AWS_ENDPOINT_URL".to_owned(), format!("https://s3.example.com{path}"))]);
+            let bucket = Bucket::new("shop/db", &settings, Handle::current(), CancellationToken::new()).unwrap();
+            assert_eq!(bucket.address.base_url().path(), expected);
+        }
+    }
 }
