@@ -174,6 +174,8 @@ fn cause_of_failure(
     view.current_processes(service)
         .any(was_killed)
         .then_some(Exemption::Kill)
+        // Managers that have forgotten their order to stop a task see it end by itself.
+        .or_else(|| history.outdated_restore(service, since).filter(|_| is_loss_final))
         .or_else(|| history.start_failure(service, since, view))
         .or_else(|| view.current_processes(service).find_map(|process| history.outage(process, since)))
 }
