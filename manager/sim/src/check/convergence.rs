@@ -171,11 +171,13 @@ fn cause_of_failure(
         let is_killed = process.has_ended_as(End::Killed) || (is_loss_final && process.has_ended_unasked());
         is_killed && process.has_ended_after(since)
     };
+    // Managers that have forgotten their order to stop a task see it end by itself.
+    let was_stopped = |process: &TaskProcess| process.has_ended_as(End::Stopped) && process.has_ended_after(since);
+    let has_forgotten_stop = || view.current_processes(service).any(was_stopped);
     view.current_processes(service)
         .any(was_killed)
         .then_some(Exemption::Kill)
-        // Managers that have forgotten their order to stop a task see it end by itself.
-        .or_else(|| history.outdated_restore(service, since).filter(|_| is_loss_final))
+        .or_else(|| history.outdated_restore(service, since).filter(|_| is_loss_final && has_forgotten_stop()))
         .or_else(|| history.start_failure(service, since, view))
         .or_else(|| view.current_processes(service).find_map(|process| history.outage(process, since)))
 }
