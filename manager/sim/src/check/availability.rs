@@ -227,7 +227,8 @@ impl Gap {
     fn check_successor(&mut self, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) -> bool {
         let stopped = &view.world.processes[self.pid];
         let end = self.end(history, view);
-        let is_overdue = view.now.since(self.since) > MAX_GAP + deregistration_time(self.since, view) + history.slack();
+        let is_overdue =
+            view.now.since(self.since) > MAX_GAP + deregistration_time(self.since, view) + history.slack(self.since);
         if self.needs_successor && (end.is_some() || is_overdue) {
             self.needs_successor = false;
             let has_successor = view.world.running().any(|other| other.slot() == stopped.slot());
@@ -288,7 +289,7 @@ pub(super) fn check_failover(history: &Disturbances, view: ClusterView<'_>, find
 
 /// Whether the managers knew that the process worked, and its service still wants processes.
 fn is_voluntary(process: &TaskProcess, service: &Service, history: &Disturbances, now: UnixTime) -> bool {
-    process.serves(now - process.probe_time() - history.slack())
+    process.serves(now - process.probe_time() - history.slack(now))
         && process.workload.program.is_healthy()
         && !service.is_job()
         && service.yields_to.is_empty()

@@ -172,7 +172,7 @@ fn cause_of_failure(
         is_killed && process.has_ended_after(since)
     };
     // Managers that have forgotten their order to stop a task see it end by itself.
-    let was_stopped = |process: &TaskProcess| process.has_ended_as(End::Stopped) && process.has_ended_after(since);
+    let was_stopped = |process: &TaskProcess| history.has_forgotten_stop(process) && process.has_ended_after(since);
     let has_forgotten_stop = || view.current_processes(service).any(was_stopped);
     view.current_processes(service)
         .any(was_killed)
@@ -185,12 +185,12 @@ fn cause_of_failure(
 /// Whether the room that a service has now may have become free while the managers decided.
 fn may_have_lacked_room(service: &Service, since: UnixTime, history: &Disturbances, view: ClusterView<'_>) -> bool {
     let task = service.spec().task();
-    let has_just_ended = |process: &TaskProcess| process.has_ended_after(view.now - history.slack());
+    let has_just_ended = |process: &TaskProcess| process.has_ended_after(view.now - history.slack(view.now));
     let is_unusable = |machine: &NodeMachine| {
         !is_fault_free(machine, since - REACTION_TIME)
             || machine.disk.is_full
             || history.was_node_updated(&machine.name, since)
-            || machine.connected_since > Some(view.now - history.slack())
+            || machine.connected_since > Some(view.now - history.slack(view.now))
     };
     let suitable = view.allowed_nodes(service).filter(|node| has_room(service, node, view));
     let mut suitable = suitable.map(|node| &view.world.machines[node]);

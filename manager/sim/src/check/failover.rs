@@ -68,7 +68,7 @@ impl Failovers {
     fn check_start(&self, volume: &Volume, history: &Disturbances, view: ClusterView<'_>, findings: &mut CheckResults) {
         findings
             .check(Violation::ManualFailover)
-            .exempt_if(has_changed(volume, view.now - history.slack(), view), Exemption::Request)
+            .exempt_if(has_changed(volume, view.now - history.slack(view.now), view), Exemption::Request)
             .require(wish(volume, view) == Some(Wish::Auto), &volume.id);
         let Some(pair) = self.fenced.get(&volume.id) else { return };
         let primary = &view.world.machines[&pair.primary];

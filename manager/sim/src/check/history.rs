@@ -11,7 +11,7 @@ use skep_proto::v1::{Availability, Service, Task, Volume};
 use super::view::{is_withdrawn, volume_of};
 use super::{ClusterView, Exemption};
 use crate::script::{Behaviour, MachineEvent, ScriptStep};
-use crate::world::{DRAIN_TIMEOUT, MAX_NORMAL_LATENCY, NodeMachine, SlotId, TaskProcess};
+use crate::world::{DRAIN_TIMEOUT, End, MAX_NORMAL_LATENCY, NodeMachine, SlotId, TaskProcess};
 
 /// For so long after a fault, the managers may act on what was true before it.
 pub(super) const REACTION_TIME: Duration = Duration::from_secs(5);
@@ -56,9 +56,11 @@ pub(super) struct Disturbances {
     elected: UnixTime,
     backed_up: UnixTime,
     restored: UnixTime,
-    longest_commit: Duration,
-    /// Between the managers and a machine that does not count as slow.
-    longest_latency: Duration,
+    commit_delay: Duration,
+    /// The time for a commit and a message to a machine that does not count as slow.
+    step_delay: Duration,
+    /// When each former value of `step_delay` last applied.
+    former_step_delays: BTreeMap<Duration, UnixTime>,
 }
 
 /// When something was last true, for each subject.
@@ -93,10 +95,14 @@ impl Disturbances {
                 self.outages.push(now..FOREVER);
                 self.clients_changed = now;
             }
-            ScriptStep::Outage(false) | ScriptStep::Settle => self.end_outage(now),
+            ScriptStep::Outage(false) => self.end_outage(now),
+            ScriptStep::Settle => {
+                self.end_outage(now);
+                self.commit_delay = Duration::ZERO;
+            }
             ScriptStep::Visit(_) => self.clients_changed = now,
             ScriptStep::Elect => self.elected = now,
-            ScriptStep::Delay(delay) => self.longest_commit = self.longest_commit.max(*delay),
+            ScriptStep::Delay(delay) => self.commit_delay = *delay,
             _ => {}
         }
     }
@@ -120,8 +126,9 @@ impl Disturbances {
             self.full_disks.note(&machine.name, view.now);
         }
         let latencies = view.world.machines.values().map(|machine| machine.latency);
-        self.longest_latency =
-            latencies.filter(|latency| *latency <= MAX_NORMAL_LATENCY).fold(self.longest_latency, Ord::max);
+        let latency = latencies.filter(|latency| *latency <= MAX_NORMAL_LATENCY).max().unwrap_or_default();
+        let former_delay = std::mem::replace(&mut self.step_delay, self.commit_delay + latency);
+        self.former_step_delays.insert(former_delay, view.now);
         for volume in view.state.moving_volumes() {
             self.moves.note(volume.name(), view.now);
             if volume.moving.as_ref().is_some_and(|record| record.is_failover) {
@@ -143,9 +150,13 @@ impl Disturbances {
         }
     }
 
-    /// How much later than in theory the managers may act on something.
-    pub(super) fn slack(&self) -> Duration {
-        MIN_SLACK + (self.longest_commit + self.longest_latency) * STEPS_PER_REPLACEMENT
+    /// How much later than in theory the managers may act on something that began at this time. A slow log or network
+    /// counts only until the work that it has delayed is done.
+    pub(super) fn slack(&self, since: UnixTime) -> Duration {
+        let slack_of = |delay: Duration| MIN_SLACK + delay * STEPS_PER_REPLACEMENT;
+        let former = self.former_step_delays.iter().map(|(delay, until)| (slack_of(*delay), *until));
+        let relevant = former.filter(|(slack, until)| *until + *slack >= since).map(|(slack, _)| slack);
+        relevant.fold(slack_of(self.step_delay), Ord::max)
     }
 
     /// Anything that has made the managers replace tasks of a service, besides its specification and its programs.
@@ -231,6 +242,12 @@ impl Disturbances {
     /// Like [`Self::restore`], if the backup has outdated states of the tasks of this service.
     pub(super) fn outdated_restore(&self, service: &Service, since: UnixTime) -> Option<Exemption> {
         self.forgotten_changes.is_since(&service.id, since).then_some(Exemption::Restore)
+    }
+
+    /// Whether the managers may have ordered the stop of a process between the backup and its restore.
+    pub(super) fn has_forgotten_stop(&self, process: &TaskProcess) -> bool {
+        let forgotten = self.backed_up..=self.restored + self.slack(self.restored);
+        process.has_ended_as(End::Stopped) && process.signalled.is_some_and(|at| forgotten.contains(&at))
     }
 
     pub(super) fn have_clients_changed(&self, since: UnixTime) -> bool {

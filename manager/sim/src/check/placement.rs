@@ -18,7 +18,7 @@ pub(super) fn check_start(
     if spec.one_off.is_some() {
         return;
     }
-    let since = view.now - REACTION_TIME.max(history.slack());
+    let since = view.now - REACTION_TIME.max(history.slack(view.now));
     // A machine without managers restarts its containers as it was last told.
     let exemption = (!is_under_control(&view.world.machines[node], since))
         .then_some(Exemption::MachineFault)

@@ -99,8 +99,8 @@ impl Drains {
                     processes.filter(|process| process.runs() || process.has_ended_after(since)).collect_vec();
                 let Some(first) = evicted.first() else { continue };
                 let left = evicted.iter().find(|process| view.is_in_service(process));
-                let is_due =
-                    view.now > since + replacement_time(first, history, view) * view.wanted(service).max(1) as u32;
+                let is_due = view.now
+                    > since + replacement_time(first, since, history, view) * view.wanted(service).max(1) as u32;
                 if (left.is_none() || is_due) && self.0.insert((node.clone(), since, service.id.clone())) {
                     findings
                         .check(Violation::SlowDrain)
@@ -112,9 +112,9 @@ impl Drains {
     }
 }
 
-fn replacement_time(process: &TaskProcess, history: &Disturbances, view: ClusterView<'_>) -> Duration {
+fn replacement_time(process: &TaskProcess, since: UnixTime, history: &Disturbances, view: ClusterView<'_>) -> Duration {
     let start_time = process.workload.program.download_time() + process.probe_time();
-    REPLACEMENT_TIME + start_time + view.world.routers.drain_time() + history.slack()
+    REPLACEMENT_TIME + start_time + view.world.routers.drain_time() + history.slack(since)
 }
 
 fn obstacle_of_drain(
@@ -125,7 +125,7 @@ fn obstacle_of_drain(
 ) -> Option<Exemption> {
     // The slot of a failed task holds up the others for as long as its restart takes.
     let restart_time = MAX_BACK_OFF.max(duration(service.spec().task().restart().delay_ns.unwrap_or_default()));
-    let failed_since = since - restart_time - history.slack();
+    let failed_since = since - restart_time - history.slack(since);
     let has_failed = |process: &TaskProcess| process.has_ended_unasked() && process.has_ended_after(failed_since);
     let is_changing = Rollout::of(service) != Rollout::Done || service.update_status().completed_ns > since.as_ns();
     let has_node = !has_limits(service) && view.allowed_nodes(service).any(|node| view.is_usable(node, since));

@@ -75,13 +75,14 @@ impl EndedProcess {
             return None;
         }
         let series = series_until(pid, view);
-        let expected = expectation(service.spec().task().restart(), &series, history.slack(), findings);
+        let series_start = series.last()?.task().meta().created_at();
+        let expected = expectation(service.spec().task().restart(), &series, history.slack(series_start), findings);
         let counted_restarts = view.state.task(process.task().id()).map_or(0, |task| task.history().restarts);
         Some(Self {
             has_earlier_restarts: counted_restarts >= series.len() as u64,
             pid,
             at: end_of(process),
-            series_start: series.last()?.task().meta().created_at(),
+            series_start,
             expected,
             has_lacked_room: false,
             has_withdrawn_attempt: series[1..]
@@ -100,7 +101,8 @@ impl EndedProcess {
             new.slot() == old.slot() && new.task().meta().created_ns >= old.task().meta().created_ns
         };
         let next = view.world.processes[self.pid + 1..].iter().find(is_next);
-        let latest_start = self.at + self.pause(service) + old.workload.program.download_time() + history.slack();
+        let latest_start =
+            self.at + self.pause(service) + old.workload.program.download_time() + history.slack(self.at);
         if next.is_none() && view.now <= latest_start {
             return true;
         }

@@ -213,7 +213,7 @@ impl ImageChange {
         findings: &mut CheckResults,
     ) {
         self.has_lacked_room |= view.state.tasks_of_service(service.id()).any(|task| task.is_blocked());
-        let has_begun = service.update_status().started_at() >= self.since - history.slack();
+        let has_begun = service.update_status().started_at() >= self.since - history.slack(self.since);
         match Rollout::of(service) {
             _ if !has_begun => {}
             Rollout::Running => findings.mark_if(self.was_blocked, Mark::RolloutResumed),
@@ -424,7 +424,7 @@ impl<'a> Timeline<'a> {
             };
             free_at.max(verified_at) + self.program().download_time()
         };
-        Some(due + self.probe_time() + self.stop_time() + self.history.slack())
+        Some(due + self.probe_time() + self.stop_time() + self.history.slack(*since))
     }
 
     fn probe_time(&self) -> Duration {
@@ -467,7 +467,8 @@ impl<'a> Timeline<'a> {
         if !self.fails_only_by_exit() {
             return;
         }
-        let (slack, is_enforced) = (self.history.slack(), config.failure_action() != FailureAction::Continue);
+        let (slack, is_enforced) =
+            (self.history.slack(self.change.since), config.failure_action() != FailureAction::Continue);
         let unconverged = (!was_converged).then_some(Exemption::Unconverged);
         let exemption = unconverged.or(self.disturbance()).or(self.late_verification());
         let certain = self.failures(Duration::ZERO);
@@ -521,7 +522,7 @@ impl<'a> Timeline<'a> {
                 .exempt_if(has_lost_process, Exemption::Kill)
                 .exempt_for(self.late_verification().filter(|_| is_probed && outcome != ChangeResult::Completed))
                 .require(
-                    outcome != ChangeResult::Completed && self.view.now <= failed_by + self.history.slack(),
+                    outcome != ChangeResult::Completed && self.view.now <= failed_by + self.history.slack(*since),
                     format_args!("{} is {outcome:?} {:.1?} late", service.name(), self.view.now.since(failed_by)),
                 );
         }

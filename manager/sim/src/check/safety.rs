@@ -211,7 +211,7 @@ impl Safety {
             && service.is_some_and(|service| {
                 let changed = UnixTime::from_ns(service.revision_ns);
                 let is_stop_delayed = !view.is_in_service(new) && (is_slow || !machine.is_connected());
-                let is_stopped_soon = is_stop_delayed || view.now < changed + history.slack();
+                let is_stopped_soon = is_stop_delayed || view.now < changed + history.slack(changed);
                 new.task().meta().created_at() < changed && is_stopped_soon
             });
         // The user's adoption needs no fence, so a node that has lost the managers may go on restarting its task.

@@ -53,7 +53,7 @@ fn check_minute(
     if !has_healthy_program(service) || view.wanted(service) == 0 {
         return;
     }
-    let (name, slack) = (service.name(), history.slack());
+    let (name, slack) = (service.name(), history.slack(due - PERIOD));
     let processes = view.world.processes_of(service).collect_vec();
     let ran_at = |process: &TaskProcess, at: UnixTime| {
         process.task().meta().created_at() < due && (process.runs() || process.has_ended_after(at))
