@@ -1,5 +1,7 @@
-//! The one definition of a crash loop: the last three tasks of a slot have failed, and the present one has not run for
-//! twice as long as its predecessor. Restart delays, budgets, verdicts and conditions all ask here.
+//! The one definition of a crash loop: the last three tasks of a slot have failed, and the present one has not got
+//! further than they did. It has once it is verified and its predecessor was not, or once it has run for twice as long.
+//! A task that was stable before it failed is not one of the three. Restart delays, budgets, verdicts and conditions all
+//! ask here.
 //!
 //! Each task stores the count, so it does not depend on how many ended tasks the cluster keeps.
 
@@ -19,8 +21,9 @@ const MIN_RECOVERY: Duration = Duration::from_secs(10);
 pub fn is_looping(task: &Task, now: UnixTime) -> bool {
     let history = task.history();
     let recovery = duration(history.last_run_ns).saturating_mul(2).clamp(MIN_RECOVERY, STABLE_RUN);
-    let has_recovered = task.counts_as_running() && now.since(task.serving_since()) >= recovery;
-    history.failures >= FAILURES && !has_recovered
+    let has_run_longer = task.counts_as_running() && now.since(task.serving_since()) >= recovery;
+    let is_first_verified = task.is_healthy() && !task.replaces().worked;
+    history.failures >= FAILURES && !has_run_longer && !is_first_verified
 }
 
 /// Whether a task has ended by itself with an error, or with 0 before it had [completed](HealthState::Completed) its

@@ -7,11 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{MovePhase, Service, Volume, VolumeMove};
 use skep_state::State;
-
-use crate::round::draft::Draft;
 
 /// How long a failure waits for a silent primary. Its failover begins within a minute, if it begins at all.
 const MAX_SILENCE: Duration = Duration::from_secs(90);
@@ -20,7 +19,7 @@ const RECOVERY_TIME: Duration = Duration::from_secs(30);
 /// The least time between two attempts while a database recovers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a failure means for a rollout.
+/// What a failure means for a rollout or a deployment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureCause {
     /// No failover explains it.
@@ -31,16 +30,22 @@ pub enum FailureCause {
     Failover,
 }
 
-/// The cause of a failure that a task of a service had at this time.
-pub fn failure_cause(draft: &Draft<'_>, service: &Service, failed_at: UnixTime) -> FailureCause {
-    let (state, age) = (&draft.state, draft.now.since(failed_at));
+/// The cause of a failure that a task of a service had at this time. `has_reported`: whether a node has sent a
+/// heartbeat after that.
+pub fn failure_cause(
+    state: &State,
+    service: &Service,
+    failed_at: UnixTime,
+    now: UnixTime,
+    has_reported: impl Fn(&NodeId) -> bool,
+) -> FailureCause {
+    let age = now.since(failed_at);
     if has_failover(state, service, failed_at) {
         let can_retry = age >= RETRY_INTERVAL && !protected_volumes(state, service).any(is_failing_over);
         return if can_retry { FailureCause::Failover } else { FailureCause::Undecided };
     }
     let may_be_lost = |volume: &Volume| {
-        let silence = draft.inputs.heartbeats.get(volume.node_id()).map(|beat| draft.inputs.now.since(beat.at));
-        volume.standby.as_ref().is_some_and(|standby| standby.is_fenced) && silence.is_none_or(|silence| silence >= age)
+        volume.standby.as_ref().is_some_and(|standby| standby.is_fenced) && !has_reported(volume.node_id())
     };
     if age < MAX_SILENCE && protected_volumes(state, service).any(may_be_lost) {
         FailureCause::Undecided
@@ -50,7 +55,7 @@ pub fn failure_cause(draft: &Draft<'_>, service: &Service, failed_at: UnixTime) 
 }
 
 /// Whether a volume in the stack of a service is failing over, or has recovered from that only after this time.
-pub fn has_failover(state: &State, service: &Service, since: UnixTime) -> bool {
+fn has_failover(state: &State, service: &Service, since: UnixTime) -> bool {
     let is_recent = |record: &VolumeMove| {
         record.is_failover && record.phase() == MovePhase::Done && since < record.checked_at() + RECOVERY_TIME
     };

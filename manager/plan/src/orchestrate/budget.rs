@@ -169,7 +169,7 @@ impl SlotBudget {
     /// Allows no further replacement in this round.
     pub(super) fn close(&mut self) {
         (self.limit, self.unscheduled) = (0, 0);
-        // The failed slot: `all_slots_available` does not ask for the limit.
+        // The failed slot, so that it does not look as if all slots were available and no replacement under way.
         self.verifying += 1;
     }
 

@@ -15,8 +15,8 @@
 //! | `Running` | otherwise | `Done` |
 //!
 //! `max_failure_ratio` says how many failed slots are too many, and `failure_action` what follows; with `continue`, no
-//! number is. Failures before the start time do not count. A rollback is a rollout that begins in `Running`. Only a
-//! user ends `Paused`, which also sets a new start time.
+//! number is. Failures before the start time do not count, unless the failed task still runs. A rollback is a rollout
+//! that begins in `Running`. Only a user ends `Paused`, which also sets a new start time.
 
 use std::time::Duration;
 
@@ -33,6 +33,7 @@ use skep_domain::verification::{self, IMAGE_TIMEOUT};
 use skep_domain::volumes::outage::{self, FailureCause};
 use skep_domain::{crash_loop, defaults, volumes};
 use skep_proto::formats;
+use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, HealthState, ReplacementCause, Service, Task, Wait};
 
@@ -241,7 +242,11 @@ fn failure_cause(draft: &Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> F
             None => {}
         }
     }
-    outage::failure_cause(draft, target.service, latest)
+    let has_reported = |node: &NodeId| {
+        let silence = draft.inputs.heartbeats.get(node).map(|beat| draft.inputs.now.since(beat.at));
+        silence.is_some_and(|silence| silence < draft.now.since(latest))
+    };
+    outage::failure_cause(&draft.state, target.service, latest, draft.now, has_reported)
 }
 
 /// Whether a rollout has too many failed slots, and still waits for their cause.

@@ -16,6 +16,9 @@
 //! | has tasks without a node | `Incomplete`; `Failed` if none runs |
 //! | has only healthy tasks | `Succeeded` |
 //!
+//! A crash loop counts if it has gone on after the change, the restart policy's `max_attempts` are used up, and no
+//! [failover](outage) can explain it. While the slot's task runs, it gets the chance to be verified first.
+//!
 //! The limit without progress is six hours for a job that runs, and two minutes for a service that a deployment does
 //! not change. The delays and periods of the specification are added. The user's timeout replaces these limits.
 
@@ -28,8 +31,10 @@ use std::time::Duration;
 
 use skep_domain::nodes::{HEARTBEAT_POLL_INTERVAL, is_silent};
 use skep_domain::services::slots::is_live;
-use skep_domain::volumes::outage;
+use skep_domain::volumes::outage::{self, FailureCause};
+use skep_domain::volumes::pair::is_reachable;
 use skep_domain::{crash_loop, defaults, rollout, verification};
+use skep_proto::id::NodeId;
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{Protocol, ReplacementCause, Service, ServiceProgress, ServiceSpec, Task, TaskState};
 use skep_state::State;
@@ -54,7 +59,8 @@ pub struct AwaitedChange {
     pub timeout: Option<Duration>,
     /// The time before this does not count against the service, for example because there was no leader.
     pub waits_from: UnixTime,
-    /// Until when all nodes have reported. Only the time before counts in favour of a changed port.
+    /// Until when all nodes have reported. Only the time before counts in favour of a changed port, and only a failure
+    /// before it is known not to follow from the loss of a node.
     pub reported_until: UnixTime,
 }
 
@@ -220,7 +226,14 @@ impl<'a> ChangedService<'a> {
             && task.meta().created_at() >= self.change.made_at
             && !is_being_tried
             && !task.is_healthy()
-            && !outage::has_failover(self.state, self.service, task.meta().created_at())
+            && self.failure_cause(task.meta().created_at()) == FailureCause::Own
+    }
+
+    fn failure_cause(self, failed_at: UnixTime) -> FailureCause {
+        let has_reported = |id: &NodeId| {
+            self.change.reported_until >= failed_at && self.state.node(id).is_some_and(|node| is_reachable(&node))
+        };
+        outage::failure_cause(self.state, self.service, failed_at, self.now, has_reported)
     }
 
     /// For a service in which all tasks that have a node are verified, or have ended for good.

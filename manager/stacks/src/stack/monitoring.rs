@@ -8,6 +8,7 @@
 //! | [`Incident`] | in | counts from |
 //! |---|---|---|
 //! | a new task has [failed late](HealthState::FailedLate) | a monitored service | 5 s later, for a minute |
+//! | verified tasks exit with 0 until that is a [crash loop](crash_loop) | a monitored service | the same |
 //! | the kernel has killed a process of a new task for memory | a monitored service | at once |
 //! | most requests fail, and did not before | any service of the stack with a host name | 10 s later |
 //!
@@ -17,19 +18,21 @@
 //! | the other service | explains |
 //! |---|---|
 //! | is monitored too, and has no data | failing requests, if it failed after its deployment |
-//! | is in the stack, or shares a network with a monitored service | any incident, if it was down since the start |
+//! | is in the stack | any incident, if it was down at some time since the start |
+//! | shares a network with a monitored service | the same, unless it was broken long before |
 //!
-//! The first row explains no crash, so that two services with the same bad image do not excuse each other.
+//! The first row explains no crash, so that two services with the same bad image do not excuse each other. A service
+//! that has finished its work, or that its stack file scales to 0, has no outage.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_domain::facts::{FailedRequests, are_credible, failed_requests, has_memory_kill};
-use skep_domain::services;
 use skep_domain::verification::{MEMORY_KILL, is_available};
+use skep_domain::{crash_loop, services};
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{HealthState, Service, Stack, StackDeployment, StackStep, Task};
+use skep_proto::v1::{HealthState, Service, Stack, StackDeployment, StackStep, Task, TaskState};
 use skep_state::State;
 
 use super::failure::DeploymentFailure;
@@ -111,16 +114,27 @@ fn task_incidents<'a>(state: &State, monitored: &Monitored<'a>, now: UnixTime) -
     let (service, deployment) = (&*monitored.service, monitored.deployment);
     let incident = |failure, at| Incident { kind: IncidentKind::Task, failure, at, deployment };
     let mut incidents = Vec::new();
-    for task in state.failed_tasks(service.id()) {
+    for task in state.tasks_of_service(service.id()).filter(|task| is_new(service, task, deployment.started_at())) {
         let ended_at = task.meta().updated_at();
         let is_due = (DELAY..AFTERMATH).contains(&now.since(ended_at));
-        if task.health() == HealthState::FailedLate && is_new(service, task, deployment.started_at()) && is_due {
-            incidents
-                .push(incident(DeploymentFailure::of_task(state, service, "failed", task, task.error()), ended_at));
+        if let Some(error) = late_failure(task).filter(|_| is_due) {
+            incidents.push(incident(DeploymentFailure::of_task(state, service, "failed", task, error), ended_at));
         }
     }
     incidents.extend(memory_kill(state, service, deployment.started_at()).map(|failure| incident(failure, now)));
     incidents
+}
+
+/// The error of a verified task whose end counts against its version.
+fn late_failure(task: &Task) -> Option<&str> {
+    match task.health() {
+        HealthState::FailedLate if task.has_ended_by_itself() => Some(task.error()),
+        // A server also exits with 0 if a user stops its container, so a single exit proves nothing.
+        HealthState::Verified if crash_loop::failures_until(task) >= crash_loop::FAILURES => {
+            (task.observed() == TaskState::Complete).then_some("it keeps exiting with code 0")
+        }
+        _ => None,
+    }
 }
 
 /// A task from after `since` that runs on without one of its processes.
@@ -195,27 +209,63 @@ fn explains(
         return incident.kind == IncidentKind::Requests
             && had_outage(state, other, changed.deployment.ended_at(), incident.at);
     }
-    let is_near = is_in(stack, other) || monitored.iter().any(|one| share_network(&one.service, other));
-    is_near && had_outage(state, other, incident.deployment.started_at(), incident.at)
+    let started_at = incident.deployment.started_at();
+    // On the network of a shared proxy, one forgotten service would otherwise excuse the failures of all stacks.
+    let may_be_dependency = is_in(stack, other)
+        || (monitored.iter().any(|one| share_network(&one.service, other))
+            && !is_broken_since(state, other, started_at - AFTERMATH, incident.at));
+    may_be_dependency && had_outage(state, other, started_at, incident.at)
+}
+
+fn active_tasks<'a>(state: &'a State, service: &'a Service) -> Vec<&'a Task> {
+    let tasks = state.tasks_of_service(service.id()).map(Arc::as_ref);
+    tasks.filter(|task| task.in_service() && !task.is_prepared()).collect()
+}
+
+fn works(state: &State, task: &Task) -> bool {
+    is_available(state, task) && !task.has_failed_check()
+}
+
+/// Whether a service has tasks, and none of them has worked reliably since this time.
+fn is_broken_since(state: &State, service: &Service, since: UnixTime, now: UnixTime) -> bool {
+    let broke_at = |task: &Task| {
+        if crash_loop::is_looping(task, now) {
+            Some(task.history().first_failure_at())
+        } else if let Some(node) = state.absent_node_of(task) {
+            Some(node.status().since())
+        } else {
+            (!works(state, task)).then(|| task.health_since().max(task.meta().created_at()))
+        }
+    };
+    let tasks = active_tasks(state, service);
+    !tasks.is_empty() && tasks.into_iter().all(|task| broke_at(task).is_some_and(|at| at < since))
 }
 
 /// Whether a service has no task that works, or has come back after `since` and shortly before `at`.
 fn had_outage(state: &State, service: &Service, since: UnixTime, at: UnixTime) -> bool {
-    let tasks = state.tasks_of_service(service.id()).filter(|task| task.in_service() && !task.is_prepared());
-    let tasks: Vec<&Task> = tasks.map(Arc::as_ref).collect();
+    let tasks = active_tasks(state, service);
     if tasks.is_empty() {
         // It may have been scaled to 0 long ago.
-        return service.meta().updated_at() + AFTERMATH > since;
+        return !is_idle_by_design(state, service) && service.meta().updated_at() + AFTERMATH > since;
     }
     // A worker that exits by design would otherwise excuse every failure of its stack.
     if tasks.iter().any(|task| task.continues_work() && task.is_healthy()) {
         return false;
     }
-    let working = tasks.into_iter().filter(|task| is_available(state, task) && !task.has_failed_check());
+    let working = tasks.into_iter().filter(|task| works(state, task));
     match working.map(Task::serving_since).min() {
         Some(back) => since < back && at < back + AFTERMATH,
         None => true,
     }
+}
+
+/// Whether a service has finished its work, or its stack file scales it to 0.
+fn is_idle_by_design(state: &State, service: &Service) -> bool {
+    if service.spec().replicas() == Some(0) {
+        return service.stack_revision != 0 && service.deployed_revision == service.revision;
+    }
+    let last = state.tasks_of_service(service.id()).max_by_key(|task| task.meta().created_ns);
+    last.is_some_and(|task| task.health() == HealthState::Completed)
 }
 
 fn is_in(stack: &Stack, service: &Service) -> bool {

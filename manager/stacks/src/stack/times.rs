@@ -10,7 +10,7 @@ pub struct RoundTimes {
     /// When this leader was elected. The time before does not count against a service: nodes may have had nobody to
     /// report to.
     pub elected_at: UnixTime,
-    /// See [`skep_domain::nodes::reported_until`]. Only the time before counts in favour of a changed port.
+    /// See [`skep_domain::nodes::reported_until`].
     pub reported_until: UnixTime,
     /// How far the routers have followed the log.
     pub applied_by_routers: skep_domain::routing::AppliedRoutes,
