@@ -146,6 +146,8 @@ pub struct HttpProbe {
     pub requests: Vec<ProbeRequest>,
     /// Whether clients use HTTPS.
     pub tls: bool,
+    /// Whether routers send all requests to the tasks as HTTP/2.
+    pub h2c: bool,
     /// Whether the user has chosen the only request, so that no error is normal there.
     pub is_chosen: bool,
 }
@@ -176,7 +178,7 @@ impl HttpProbe {
             Some(ProbePath(path)) => vec![ProbeRequest { path: path?, ..first }],
             None => [first].into_iter().chain(others).collect(),
         };
-        Some(Self { requests, tls: HTTP_TLS.read(labels), is_chosen })
+        Some(Self { requests, tls: HTTP_TLS.read(labels), h2c: HTTP_H2C.read(labels), is_chosen })
     }
 }
 

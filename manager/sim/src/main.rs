@@ -27,6 +27,10 @@ usage: skep-sim [OPTIONS] FROM..TO   run these seeds, and shrink one script for 
   --with=A,B      use only these features
   --without=A,B   leave out features:";
 
+/// Seeds spend a tenth of their time in the allocator of the C library.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 #[derive(Default)]

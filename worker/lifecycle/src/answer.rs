@@ -10,7 +10,7 @@ use crate::{FailedCheck, Readiness};
 /// What a task answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// A status below 500, or another protocol than HTTP/1.
+    /// A status below 500.
     Good,
     /// This status, from 500.
     Error(u16),

@@ -1,4 +1,5 @@
-//! Sends one HTTP request to a task, and reads the status. The task is not trusted, so nothing else is parsed.
+//! Sends one HTTP request to a task, and reads the status. Only a response counts: a server that merely accepts a
+//! connection or a protocol has shown nothing about the application behind it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::join_all;
+use http::header::{ACCEPT, CONTENT_TYPE, TE, USER_AGENT};
+use http::{Method, Request, Response, StatusCode, request};
 use skep_common::labels::{HttpProbe, ProbeRequest};
 use skep_lifecycle::Answer;
 use skep_netdrv::Namespace;
@@ -14,13 +17,18 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_util::either::Either;
 
 use super::Agent;
 
 /// Permits one lost packet.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The connection preface of HTTP/2, with an empty SETTINGS frame (RFC 9113, 3.4).
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const PROBE_AGENT: &str = "skep-probe";
+/// The most bytes of the headers of an HTTP/2 response. The task is not trusted.
+const MAX_HEADERS: u32 = 256 << 10;
+/// A method without side effects. A gRPC server that lacks it says so, which is a response too.
+const GRPC_HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
+const GRPC: &str = "application/grpc";
 /// The most bytes of a response that are read. Servers log an error if the client leaves before the end.
 const MAX_RESPONSE: u64 = 1 << 20;
 /// How long the rest of a response is read.
@@ -68,7 +76,7 @@ pub(super) async fn ask(
         .filter(|request| request.port.is_none_or(|port| task.other_ports.contains(&port)))
         .collect();
     let answers =
-        join_all(requests.iter().map(|request| ask_port(agent, &namespace, &task, request, probe.tls, limit))).await;
+        join_all(requests.iter().map(|request| ask_port(agent, &namespace, &task, request, probe, limit))).await;
     requests.iter().map(|request| request.port).zip(answers).collect()
 }
 
@@ -77,7 +85,7 @@ async fn ask_port(
     namespace: &Path,
     task: &HttpEndpoint,
     ProbeRequest { port, host, path }: &ProbeRequest,
-    clients_use_tls: bool,
+    probe: &HttpProbe,
     limit: Duration,
 ) -> Option<Answer> {
     let address = SocketAddr::new(task.address.ip(), port.unwrap_or(task.address.port()));
@@ -87,48 +95,104 @@ async fn ask_port(
         let stream = tokio::task::spawn_blocking(open).await.ok()?.ok()?;
         stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).ok()
     };
-    // Without the scheme, an application would redirect to HTTPS before it does any work.
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: skep-probe\r\nAccept: */*\r\nX-Forwarded-Proto: {}\r\n\
-         Connection: close\r\n\r\n",
-        if clients_use_tls { "https" } else { "http" }
-    );
-    let send = async |stream: TcpStream, is_http2: bool| {
-        let request = if is_http2 { HTTP2_PREFACE } else { request.as_bytes() };
+    let secure = async |stream: TcpStream, is_http2: bool| {
         if !task.has_tls {
-            return exchange(stream, request).await;
+            return Some(Either::Left(stream));
         }
-        let connector = agent.tls_connector(is_http2).ok_or(io::ErrorKind::Unsupported)?;
         let name = ServerName::try_from(host.clone()).unwrap_or_else(|_| task.address.ip().into());
-        exchange(connector.connect(name, stream).await?, request).await
+        agent.tls_connector(is_http2)?.connect(name, stream).await.ok().map(Either::Right)
     };
-    match timeout(limit, send(connect().await?, false)).await {
-        Ok(Ok(start)) => Some(answer(&start)),
-        Err(_) => Some(Answer::Silence),
-        // A server for gRPC may close the connection without a response. One for HTTP/1 would refuse the preface.
-        Ok(Err(_)) => match timeout(limit, send(connect().await?, true)).await {
-            Ok(Ok([0, _, _, 4, ..])) => Some(Answer::Good),
-            _ => Some(Answer::Silence),
-        },
+    let get = Get { host, path, has_tls: task.has_tls, clients_use_tls: probe.tls };
+
+    let stream = connect().await?;
+    let page = async {
+        let stream = secure(stream, probe.h2c).await?;
+        if probe.h2c { get.with_http2(stream).await } else { get.with_http1(stream).await.ok() }
+    };
+    match timeout(limit, page).await {
+        Ok(Some(answer)) => return Some(answer),
+        Err(_) => return Some(Answer::Silence),
+        // A gRPC server may refuse HTTP/1, or reset a GET exactly as Go does if a handler panics.
+        Ok(None) => {}
     }
+    let stream = connect().await?;
+    let answer = timeout(limit, async { get.call_grpc(secure(stream, true).await?).await }).await;
+    Some(answer.ok().flatten().unwrap_or(Answer::Silence))
 }
 
-/// Returns the start of the response: a status line up to its code, or the header of a frame.
-async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8]) -> io::Result<[u8; 12]> {
-    let mut start = [0; 12];
-    stream.write_all(request).await?;
-    stream.flush().await?;
-    stream.read_exact(&mut start[..9]).await?;
-    if start.starts_with(b"HTTP/") {
-        stream.read_exact(&mut start[9..]).await?;
+/// The request of a probe.
+#[derive(Clone, Copy)]
+struct Get<'a> {
+    host: &'a str,
+    path: &'a str,
+    has_tls: bool,
+    /// Without this in a header, an application would redirect to HTTPS before it does any work.
+    clients_use_tls: bool,
+}
+
+impl Get<'_> {
+    /// Fails if the server closes the connection, or replies in another protocol.
+    async fn with_http1(self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<Answer> {
+        let (Self { host, path, .. }, scheme) = (self, scheme(self.clients_use_tls));
+        let request = format!(
+            "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: {PROBE_AGENT}\r\nAccept: */*\r\n\
+             X-Forwarded-Proto: {scheme}\r\nConnection: close\r\n\r\n"
+        );
+        stream.write_all(request.as_bytes()).await?;
+        stream.flush().await?;
+        // In two parts, because the reply of another protocol may be shorter than a status line.
+        let (mut protocol, mut version_and_code) = ([0; b"HTTP/".len()], [0; b"1.1 200".len()]);
+        stream.read_exact(&mut protocol).await?;
+        if protocol != *b"HTTP/" {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        stream.read_exact(&mut version_and_code).await?;
+        let [.., hundreds, tens, ones] = version_and_code;
+        let status = StatusCode::from_bytes(&[hundreds, tens, ones]).map_err(io::Error::other)?;
         let _ = timeout(REST_TIMEOUT, tokio::io::copy(&mut stream.take(MAX_RESPONSE), &mut tokio::io::sink())).await;
+        Ok(answer(status))
     }
-    Ok(start)
+
+    /// `None`: there was no response.
+    async fn with_http2(self, stream: impl AsyncRead + AsyncWrite + Unpin) -> Option<Answer> {
+        let response = send_http2(stream, self.http2_request(self.path).header(ACCEPT, "*/*")).await?;
+        Some(answer(response.status()))
+    }
+
+    /// Sends a call of gRPC instead. `None`: the response is not one of gRPC, or there was none.
+    async fn call_grpc(self, stream: impl AsyncRead + AsyncWrite + Unpin) -> Option<Answer> {
+        let call = self.http2_request(GRPC_HEALTH_CHECK).method(Method::POST);
+        let response = send_http2(stream, call.header(CONTENT_TYPE, GRPC).header(TE, "trailers")).await?;
+        let is_grpc = response.headers().get(CONTENT_TYPE)?.as_bytes().starts_with(GRPC.as_bytes());
+        is_grpc.then(|| answer(response.status()))
+    }
+
+    fn http2_request(self, path: &str) -> request::Builder {
+        Request::builder()
+            .uri(format!("{}://{}{path}", scheme(self.has_tls), self.host))
+            .header(USER_AGENT, PROBE_AGENT)
+            .header("x-forwarded-proto", scheme(self.clients_use_tls))
+    }
 }
 
-fn answer(start: &[u8; 12]) -> Answer {
-    let code = str::from_utf8(&start[9..]).ok().and_then(|code| code.parse().ok());
-    code.filter(|code| start.starts_with(b"HTTP/") && *code >= 500).map_or(Answer::Good, Answer::Error)
+/// Sends a request without a body, and waits for the headers of the response.
+async fn send_http2(stream: impl AsyncRead + AsyncWrite + Unpin, request: request::Builder) -> Option<Response<()>> {
+    let handshake = h2::client::Builder::new().max_header_list_size(MAX_HEADERS).handshake::<_, &[u8]>(stream);
+    let (sender, connection) = handshake.await.ok()?;
+    let exchange = async move {
+        let (response, _) = sender.ready().await.ok()?.send_request(request.body(()).ok()?, true).ok()?;
+        Some(response.await.ok()?.map(drop))
+    };
+    // The connection ends when the sender and the body of the response are dropped.
+    tokio::join!(exchange, connection).0
+}
+
+fn scheme(has_tls: bool) -> &'static str {
+    if has_tls { "https" } else { "http" }
+}
+
+fn answer(status: StatusCode) -> Answer {
+    if status.as_u16() >= 500 { Answer::Error(status.as_u16()) } else { Answer::Good }
 }
 
 /// Where a process listens instead of at `wanted`. Reads files: not for async threads.
@@ -169,14 +233,56 @@ mod tests {
         }
     }
 
-    #[test]
-    fn only_a_status_from_500_is_an_error() {
-        for (start, expected) in [
-            (b"HTTP/1.1 401", Answer::Good),
-            (b"HTTP/1.0 502", Answer::Error(502)),
-            (b"\0\0\x06\x04\0\0\0\0\x00500", Answer::Good),
-        ] {
-            assert_eq!(answer(start), expected);
+    const GET: Get<'_> = Get { host: "shop.test", path: "/", has_tls: false, clients_use_tls: true };
+
+    #[tokio::test]
+    async fn only_a_status_line_is_an_answer_in_http1() {
+        let replies: [(&[u8], _); 5] = [
+            (b"HTTP/1.1 401 Unauthorized", Some(Answer::Good)),
+            (b"HTTP/1.0 502", Some(Answer::Error(502))),
+            (b"\0\0\0\x04\0\0\0\0\0", None),
+            (b"-ERR unknown command", None),
+            (b"", None),
+        ];
+        for (reply, expected) in replies {
+            let stream = tokio::io::join(reply, tokio::io::sink());
+            assert_eq!(GET.with_http1(stream).await.ok(), expected, "{}", reply.escape_ascii());
+        }
+    }
+
+    /// A status and a content type. `None`: the server resets the stream.
+    type Reply = Option<(u16, &'static str)>;
+
+    async fn serve_http2(stream: tokio::io::DuplexStream, reply: Reply) {
+        let mut connection = h2::server::handshake(stream).await.unwrap();
+        while let Some(Ok((_, mut responder))) = connection.accept().await {
+            match reply {
+                Some((status, content_type)) => {
+                    let response = Response::builder().status(status).header(CONTENT_TYPE, content_type);
+                    responder.send_response(response.body(()).unwrap(), true).unwrap();
+                }
+                None => responder.send_reset(h2::Reason::INTERNAL_ERROR),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn an_http2_server_has_to_answer_the_request() {
+        let page = |status| Some((status, "text/html"));
+        for (reply, expected) in [(page(200), Some(Answer::Good)), (page(500), Some(Answer::Error(500))), (None, None)]
+        {
+            let (client, server) = tokio::io::duplex(1 << 16);
+            assert_eq!(tokio::join!(GET.with_http2(client), serve_http2(server, reply)).0, expected, "{reply:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_grpc_server_passes_without_a_page() {
+        for (reply, expected) in
+            [(Some((200, GRPC)), Some(Answer::Good)), (Some((404, "text/html")), None), (None, None)]
+        {
+            let (client, server) = tokio::io::duplex(1 << 16);
+            assert_eq!(tokio::join!(GET.call_grpc(client), serve_http2(server, reply)).0, expected, "{reply:?}");
         }
     }
 }

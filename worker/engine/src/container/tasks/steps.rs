@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use skep_common::{Hinted, error_chain};
 use skep_image::reference::by_source;
@@ -39,6 +39,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_SIBLINGS: usize = 2;
 /// How long they may take. It is long, because their silence excuses any error of the new task.
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often they are asked within that time. An occasional failure must not excuse a broken version.
+const SIBLING_ATTEMPTS: usize = 4;
 
 /// Label of the runtime's record that lists the task's exclusive resources, one per line.
 const EXCLUSIVE_LABEL: &str = "io.skep.exclusive";
@@ -232,13 +234,23 @@ impl TaskSteps for NodeSteps {
             Some((probe, self.0.0.networks.node.driver().balancer(&network)?, addresses))
         };
         let Some((probe, namespace, addresses)) = siblings() else { return Answers::new() };
-        let ask = |endpoint| http_probe::ask(task.agent(), namespace.clone(), endpoint, probe, SIBLING_TIMEOUT);
-        let answers = futures::future::join_all(addresses.into_iter().take(MAX_SIBLINGS).map(ask)).await;
-        let mut answers: Vec<_> =
-            answers.into_iter().flatten().filter_map(|(port, answer)| Some((port, answer?))).collect();
-        // The last one of each port stays.
-        answers.sort_by_key(|(_, answer)| answer.quality());
-        answers.into_iter().collect()
+        let (mut probe, deadline) = (probe.clone(), Instant::now() + SIBLING_TIMEOUT);
+        let mut best = Answers::new();
+        for _ in 0..SIBLING_ATTEMPTS {
+            let limit = deadline.saturating_duration_since(Instant::now());
+            let ask = |endpoint| http_probe::ask(task.agent(), namespace.clone(), endpoint, &probe, limit);
+            let replies = futures::future::join_all(addresses.iter().take(MAX_SIBLINGS).cloned().map(ask)).await;
+            for (port, answer) in replies.into_iter().flatten().filter_map(|(port, answer)| Some((port, answer?))) {
+                let known = best.entry(port).or_insert(answer);
+                *known = std::cmp::max_by_key(*known, answer, |answer| answer.quality());
+            }
+            if best.values().all(|answer| *answer == Answer::Good) || Instant::now() >= deadline {
+                break;
+            }
+            // The release may have changed the protocol.
+            probe.h2c ^= best.values().any(|answer| *answer == Answer::Silence);
+        }
+        best
     }
 
     async fn leftovers(&self) -> Result<Vec<OwnedTaskId>> {
