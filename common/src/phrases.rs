@@ -14,6 +14,8 @@ pub struct Phrase(&'static str);
 pub const DUE_TO_FAILED_TASK: Phrase = Phrase("due to failure or early termination of task");
 /// In the status of an update, before the name of a node: the update has failed before it stopped the next task.
 pub const DUE_TO_MISSING_IMAGE: Phrase = Phrase("because the image is missing on node");
+/// In the status of a completed update or rollback, before the number of tasks that have failed or have no node.
+pub const WITH_EXCEPTIONS: Phrase = Phrase(", but");
 /// In the error of a task: its process has run, and has failed.
 pub const NON_ZERO_EXIT: Phrase = Phrase("non-zero exit");
 /// In the error of a task without a node: its constraints exclude nodes.

@@ -101,13 +101,22 @@ pub fn new_rollback(message: String, now: UnixTime) -> UpdateStatus {
     UpdateStatus { state: UpdateState::RollbackStarted.into(), started_ns: now.as_ns(), completed_ns: 0, message }
 }
 
+/// The status of an update that takes the place of an unfinished rollout. The planner sets its start time.
+pub fn new_update() -> UpdateStatus {
+    UpdateStatus {
+        state: UpdateState::Updating.into(),
+        message: "update in progress".into(),
+        ..UpdateStatus::default()
+    }
+}
+
 /// The status of a rollout that begins again, so that earlier failures no longer count. The planner sets its start
 /// time.
 pub fn resumed(service: &Service) -> UpdateStatus {
     UpdateStatus { started_ns: 0, ..Rollout::Running.status(service, "", UnixTime::EPOCH) }
 }
 
-/// Whether a rollout was [`resumed`], and has no start time yet.
+/// Whether a rollout was [`resumed`] or is a [`new_update`], and has no start time yet.
 pub fn awaits_start(service: &Service) -> bool {
     Rollout::of(service) == Rollout::Running && service.update_status().started_at() == UnixTime::EPOCH
 }

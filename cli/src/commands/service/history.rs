@@ -4,6 +4,7 @@ use anyhow::Result;
 use skep_client::Client;
 use skep_client::revisions::{listed_image, of_revisions};
 use skep_client::services::ContainerSpecExt;
+use skep_common::phrases::WITH_EXCEPTIONS;
 use skep_model::docker::ServiceUpdateStatusStateEnum as State;
 use skep_model::service::{Revision, ScalingStep};
 
@@ -57,7 +58,7 @@ fn result(revision: &Revision, is_newest: bool) -> (Tone, &str) {
         None | Some(State::EMPTY) if revision.revision == 1 => (Tone::Good, "created"),
         // The change needed no rolling update.
         None | Some(State::EMPTY) => (Tone::Good, "applied"),
-        Some(State::COMPLETED) => (Tone::Good, "completed"),
+        Some(State::COMPLETED) if !WITH_EXCEPTIONS.is_in(message) => (Tone::Good, "completed"),
         Some(State::UPDATING | State::ROLLBACK_STARTED) if !is_newest && !revision.failed => {
             (Tone::Faint, "replaced by the next revision before it was completed")
         }

@@ -85,9 +85,12 @@ fn status_after(service: &Service, next: &ServiceSpec) -> Option<UpdateStatus> {
     if replaces_tasks(spec, next) {
         return None;
     }
-    let is_resumed = state == Rollout::Paused && same_meaning(spec, next);
+    if state == Rollout::Paused && same_meaning(spec, next) {
+        return Some(rollout::resumed(service));
+    }
+    // It is the user's own update, also if a rollback was under way.
     let may_move_tasks = spec.task().placement() != next.task().placement();
-    Some(if is_resumed || may_move_tasks { rollout::resumed(service) } else { status })
+    Some(if may_move_tasks { rollout::new_update() } else { status })
 }
 
 impl Valid<ServiceSpec> {

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use skep_admission::access::revoked;
 use skep_admission::validate;
-use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE};
+use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE, WITH_EXCEPTIONS};
 use skep_domain::nodes::is_lost;
 use skep_domain::rollout::{self, Rollout};
 use skep_domain::round::draft::Draft;
@@ -163,11 +163,11 @@ fn end(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> Option<
             (Rollout::Blocked, ": no suitable node; it resumes when one is available".to_owned())
         }
         (0, 0) => (Rollout::Done, String::new()),
-        (0, _) => (Rollout::Done, format!(", but {failed} of {} new tasks failed", slots.len())),
+        (0, _) => (Rollout::Done, format!("{WITH_EXCEPTIONS} {failed} of {} new tasks failed", slots.len())),
         _ if is_unfinished(target, slots, now) => {
             (Rollout::Blocked, format!(": no suitable node for {tasks}; it resumes when one is available"))
         }
-        _ => (Rollout::Done, format!(", but {tasks} could not be scheduled at that time")),
+        _ => (Rollout::Done, format!("{WITH_EXCEPTIONS} {tasks} could not be scheduled at that time")),
     };
     Some(enter(target, state, &details, now))
 }
