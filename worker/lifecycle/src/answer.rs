@@ -12,6 +12,8 @@ use crate::{FailedCheck, Readiness};
 pub enum Answer {
     /// A status below 500.
     Good,
+    /// No page, but a response to a call of gRPC.
+    OnlyGrpc,
     /// This status, from 500.
     Error(u16),
     /// Nothing in time, or it has closed the connection.
@@ -25,7 +27,8 @@ impl Answer {
     /// A greater one is better. With 503, an application says on purpose that it has nothing there.
     pub fn quality(self) -> u8 {
         match self {
-            Self::Good => 3,
+            Self::Good => 4,
+            Self::OnlyGrpc => 3,
             Self::Error(503) => 2,
             Self::Error(_) => 1,
             Self::Silence => 0,
@@ -36,12 +39,12 @@ impl Answer {
     /// `is_overdue`: its readiness timeout has ended. `is_chosen`: the user has chosen the path.
     pub fn readiness(self, former: Option<Self>, is_overdue: bool, is_chosen: bool) -> Readiness {
         match (self, former) {
-            (Self::Good, _) => Readiness::Ready,
+            (Self::Good, _) | (Self::OnlyGrpc, None) => Readiness::Ready,
             (_, Some(former)) if former.quality() <= self.quality() => Readiness::Ready,
             _ if !is_overdue => Readiness::Pending,
             (Self::Error(503), None) if !is_chosen => Readiness::Ready,
             (Self::Error(status), _) => Readiness::Failing(FailedCheck::Error(status)),
-            (Self::Silence, _) => Readiness::Failing(FailedCheck::Silence),
+            (Self::OnlyGrpc | Self::Silence, _) => Readiness::Failing(FailedCheck::Silence),
         }
     }
 }
@@ -75,7 +78,7 @@ impl Readiness {
 
 #[cfg(test)]
 mod tests {
-    use super::Answer::{Error, Good, Silence};
+    use super::Answer::{Error, Good, OnlyGrpc, Silence};
     use super::*;
 
     #[test]
@@ -106,6 +109,9 @@ mod tests {
             ("an API without a first page", Error(503), Some(Error(503)), ready),
             ("its first deployment", Error(503), None, [Readiness::Pending, Readiness::Ready]),
             ("its bad release", Error(500), Some(Error(503)), failing(FailedCheck::Error(500))),
+            ("a gRPC server", OnlyGrpc, None, ready),
+            ("its next release", OnlyGrpc, Some(OnlyGrpc), ready),
+            ("one that replaces a web server", OnlyGrpc, Some(Good), failing(FailedCheck::Silence)),
             ("a first deployment that hangs", Silence, None, failing(FailedCheck::Silence)),
         ] {
             assert_eq!([false, true].map(|is_overdue| own.readiness(former, is_overdue, false)), expected, "{what}");

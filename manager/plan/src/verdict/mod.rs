@@ -12,7 +12,7 @@
 //! | still has tasks that start, stop or are monitored | `Pending`; `Failed` after 15 minutes without progress |
 //! | changed less than 5 s ago | `Pending` |
 //! | has a task that serves, but fails a check | `Pending`; after two minutes `Unconfirmed` |
-//! | | `Failed`, if the change gave the containers other ports |
+//! | | `Failed`, if the change gave the containers other ports or another protocol |
 //! | has tasks without a node | `Incomplete`; `Failed` if none runs |
 //! | has only healthy tasks | `Succeeded` |
 //!
@@ -287,9 +287,12 @@ impl<'a> ChangedService<'a> {
         self.changed_at() + if self.has_other_ports() { defaults::MONITOR } else { monitor.min(defaults::MONITOR) }
     }
 
-    /// Whether the change has changed the ports of the containers at which requests arrive.
+    /// Whether the change has changed the ports of the containers at which requests arrive, or the protocol there.
     fn has_other_ports(self) -> bool {
-        let differs = |previous: &ServiceSpec| container_ports(previous) != container_ports(self.service.spec());
+        let spec = self.service.spec();
+        let differs = |previous: &ServiceSpec| {
+            container_ports(previous) != container_ports(spec) || uses_h2c(previous) != uses_h2c(spec)
+        };
         self.change.affects_service && self.service.previous_spec.as_ref().is_some_and(differs)
     }
 
@@ -375,4 +378,8 @@ fn last_event(task: &Task) -> UnixTime {
 fn container_ports(spec: &ServiceSpec) -> BTreeSet<(u32, i32)> {
     let routed = spec.task_http_port().map(|port| (port, Protocol::Tcp.into()));
     spec.endpoint().ports.iter().map(|port| (port.target_port, port.protocol)).chain(routed).collect()
+}
+
+fn uses_h2c(spec: &ServiceSpec) -> bool {
+    spec.http().is_some_and(|http| http.h2c)
 }

@@ -1,4 +1,4 @@
-//! Host names for two ports of one service, and TLS to its tasks. The application is Caddy.
+//! Host names for two ports of one service, and the protocols in which routers reach its tasks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -92,5 +92,28 @@ fn each_port_of_a_task_is_probed_and_tried_out_also_when_a_release_turns_on_tls(
         is_done.store(true, Ordering::Relaxed);
         result.and(visits.join().map_err(|_| anyhow!("the client has panicked"))?)
     })?;
+    cluster.down()
+}
+
+#[test]
+#[ignore = "long: make test-full"]
+fn a_protocol_that_the_running_tasks_do_not_speak_is_rolled_back() -> Result<()> {
+    const ONLY_HTTP1: &str = r#"
+services:
+  web:
+    image: busybox
+    command: [sh, -c, "echo hello > /index.html && httpd -f -p 80 -h /"]
+    deploy: {labels: {skep.http: web.test, skep.http.port: "80", skep.http.tls: "false", skep.http.h2c: "H2C"}}
+"#;
+    let cluster = Cluster::up("other-protocol", 1, 1)?;
+    cluster.load_shell("n1")?;
+    let http_client = HttpClient::new(&cluster)?;
+    let deploy = |h2c: &str| {
+        let file = http_client.write("compose.yml", &ONLY_HTTP1.replace("H2C", h2c))?;
+        anyhow::Ok(format!("stack deploy --yes -c {file} shop"))
+    };
+    skep(&cluster, "n1", &deploy("false")?)?;
+    refused(&cluster, "n1", &deploy("true")?, "GET / in HTTP/2 gets no response")?;
+    http_client.expect("n1", "http://web.test", 200, "hello")?;
     cluster.down()
 }

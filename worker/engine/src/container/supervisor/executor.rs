@@ -1,6 +1,7 @@
 //! Carries out the commands of a container's life cycle: calls the [`Steps`], records their results, and emits the
 //! events.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -42,6 +43,19 @@ const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// How long balancers may take to remove an unhealthy task, before the task is stopped.
 const DEREGISTRATION_DELAY: Duration = Duration::from_secs(1);
+
+/// How clients reach a task, as far as that can change while it runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ClientAccess {
+    addresses: Vec<SocketAddr>,
+    h2c: bool,
+}
+
+impl ClientAccess {
+    pub(crate) fn of(task: &TaskContainer) -> Self {
+        Self { addresses: task.ready_at.clone(), h2c: task.http_probe.as_ref().is_some_and(|probe| probe.h2c) }
+    }
+}
 
 /// Describes a command for errors and for a task's status; `None`: a long duration is normal, and needs no explanation.
 pub(crate) fn describe(command: Command) -> Option<&'static str> {
@@ -378,13 +392,23 @@ impl<S: Steps + TaskSteps> Executor<S> {
         }
     }
 
-    /// Probes a ready task again after its service has got other ports, which does not replace it.
-    pub(crate) async fn probe_changed_ports(&self, task: &TaskContainer, facts: &mut Facts) {
-        let was_probed = task.ready_within.is_some() && facts.readiness == Readiness::Ready;
-        let serves = task.desired == Desired::Running && facts.container == Container::Running;
-        if was_probed && serves && !self.steps.is_ready(&self.entry, task, RequiredPorts::Any).await {
+    /// Probes a ready task again after its service has got other ports or another protocol, which does not replace it.
+    pub(crate) async fn probe_again(&self, task: &AssignedTask, before: &ClientAccess, facts: &mut Facts) {
+        let (container, now) = (task.container.as_ref(), ClientAccess::of(&task.container));
+        let was_probed = container.ready_within.is_some() && facts.readiness == Readiness::Ready;
+        if !was_probed || container.desired != Desired::Running || facts.container != Container::Running {
+            return;
+        }
+        if now.addresses != before.addresses && !self.steps.is_ready(&self.entry, container, RequiredPorts::Any).await {
             tracing::warn!("none of the changed published ports accepts connections");
             facts.readiness = Readiness::Failing(FailedCheck::ClosedPorts(None));
+        } else if now.h2c != before.h2c && self.http_probe(container).is_some() {
+            let answers = Box::pin(self.steps.ask(&self.entry, task, ANSWER_TIMEOUT_MAX)).await;
+            if answers.values().any(|answer| *answer == Answer::Silence) {
+                tracing::warn!("the task does not answer in the changed protocol");
+                facts.former_answers.clear();
+                facts.readiness = Readiness::Failing(FailedCheck::Silence);
+            }
         }
     }
 

@@ -22,7 +22,7 @@ use tracing::Instrument as _;
 
 use crate::container::Containers;
 use crate::container::state::{ContainerEntry, ContainerLock};
-use crate::container::supervisor::executor::Executor;
+use crate::container::supervisor::executor::{ClientAccess, Executor};
 use crate::container::supervisor::requests::{RequestOptions, UserRequest};
 use crate::container::supervisor::steps::{NodeSteps, Steps};
 use crate::container::tasks::{AssignedTask, ManagerLink, TaskSteps};
@@ -108,9 +108,9 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
             }
             let task = self.read_goal();
             if let Some(task) = &task
-                && probed.replace(task.container.ready_at.clone()).is_some_and(|old| old != task.container.ready_at)
+                && let Some(before) = probed.replace(ClientAccess::of(&task.container))
             {
-                self.executor.probe_changed_ports(&task.container, &mut self.lifecycle.facts).await;
+                self.executor.probe_again(task, &before, &mut self.lifecycle.facts).await;
             }
             let command = self.lifecycle.next();
             let is_paused = self.executor.entry().run_state.borrow().is_paused;

@@ -117,7 +117,13 @@ async fn ask_port(
     }
     let stream = connect().await?;
     let answer = timeout(limit, async { get.call_grpc(secure(stream, true).await?).await }).await;
-    Some(answer.ok().flatten().unwrap_or(Answer::Silence))
+    Some(match answer {
+        // In HTTP/2, other gRPC servers answer a GET with 415, and this one is no worse.
+        Ok(Some(Answer::Good)) if probe.h2c => Answer::Good,
+        Ok(Some(Answer::Good)) => Answer::OnlyGrpc,
+        Ok(Some(error)) => error,
+        Ok(None) | Err(_) => Answer::Silence,
+    })
 }
 
 /// The request of a probe.

@@ -107,7 +107,12 @@ fn failed_check_error(
         (Some(_), _) => format!("one of the ports {} of its routes", expected.join(", ")),
     };
     let closed = format!("task: not accepting connections on {ports}");
-    let protocol = if routed_at.is_some_and(|at| at.has_tls) { " over TLS" } else { "" };
+    let protocol = match (routed_at.is_some_and(|at| at.has_tls), probe.is_some_and(|probe| probe.h2c)) {
+        (false, false) => "",
+        (true, false) => " over TLS",
+        (false, true) => " in HTTP/2",
+        (true, true) => " in HTTP/2 over TLS",
+    };
     let request = match probe.map_or(&[][..], |probe| &probe.requests) {
         [only] => format!("GET {}{protocol}", only.path),
         [] => format!("GET /{protocol}"),
