@@ -127,12 +127,14 @@ fn obstacle_of_drain(
     let restart_time = MAX_BACK_OFF.max(duration(service.spec().task().restart().delay_ns.unwrap_or_default()));
     let failed_since = since - restart_time - history.slack(since);
     let has_failed = |process: &TaskProcess| process.has_ended_unasked() && process.has_ended_after(failed_since);
+    // Managers that have forgotten their order to stop a task see it end by itself, at the time of the restore.
+    let has_forgotten_stop = view.current_processes(service).any(|process| history.has_forgotten_stop(process));
     let is_changing = Rollout::of(service) != Rollout::Done || service.update_status().completed_ns > since.as_ns();
     let has_node = !has_limits(service) && view.allowed_nodes(service).any(|node| view.is_usable(node, since));
     machine_fault(service, since - REACTION_TIME, view)
         .or(is_changing.then_some(Exemption::Rollout))
         .or((UnixTime::from_ns(service.revision_ns) > since).then_some(Exemption::Request))
-        .or_else(|| history.restore(since))
+        .or_else(|| history.restore(if has_forgotten_stop { failed_since } else { since }))
         .or_else(|| history.start_failure(service, since, view))
         .or_else(|| view.world.processes_of(service).find_map(|process| history.outage(process, since)))
         .or(view.current_processes(service).any(has_failed).then_some(Exemption::Kill))

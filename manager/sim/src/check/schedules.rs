@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use skep_proto::id::NodeId;
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{JobRun, JobRunState, Service};
 
@@ -129,7 +130,11 @@ fn disturbance(service: &Service, since: UnixTime, history: &Disturbances, view:
     };
     let has_changed = service.revision_ns >= since.as_ns() && service.revision_ns > service.meta().created_ns;
     let lacked_room = has_limits(service) && history.was_blocked(service, since);
-    let may_lack_node = lacked_room || view.allowed_nodes(service).all(|node| !view.is_usable(node, since));
+    let was_usable = |name: &str| {
+        let joined_at = view.state.node(NodeId::new(name)).map(|node| node.meta().created_at());
+        view.is_usable(name, since) && joined_at <= Some(since.max(service.meta().created_at()))
+    };
+    let may_lack_node = lacked_room || !view.allowed_nodes(service).any(was_usable);
     let has_new_slot = service.is_global() && view.state.nodes().any(|node| node.meta().created_at() >= since);
     (has_changed || view.world.processes_of(service).any(is_former))
         .then_some(Exemption::Request)
