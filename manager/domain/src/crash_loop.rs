@@ -1,7 +1,7 @@
 //! The one definition of a crash loop: the last three tasks of a slot have failed, and the present one has not got
 //! further than they did. It has once it is verified and its predecessor was not, or once it has run for twice as long.
-//! A task that was stable before it failed is not one of the three. Restart delays, budgets, verdicts and conditions all
-//! ask here.
+//! A task that was stable before it failed is not one of the three. Restart delays, budgets, verdicts and conditions
+//! all ask here.
 //!
 //! Each task stores the count, so it does not depend on how many ended tasks the cluster keeps.
 

@@ -69,7 +69,7 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service, task: &Task) 
             Confirmation::NodeAway => return ControlFlow::Continue(()),
         }
         draft.change_task(TaskChange { verified: true, ..change });
-    } else if has_done_its_work(view, service, task) {
+    } else if has_done_its_work(view, service, task, wall_time(draft, draft.inputs.elected_at)) {
         draft.change_task(TaskChange { health: Some(HealthState::Completed.into()), ..change });
     } else if task.health() == HealthState::Failing {
         if has_failed_for_too_long(draft, view, task) {
@@ -132,13 +132,14 @@ fn confirmation(draft: &mut Draft<'_>, view: &State, task: &Task, period: Range<
 /// | is not restarted after an exit with 0 | yes |
 /// | belongs to a [server](is_server), or ran for less than [`MIN_WORK`] | no |
 /// | otherwise | yes |
-fn has_done_its_work(state: &State, service: &Service, task: &Task) -> bool {
+fn has_done_its_work(state: &State, service: &Service, task: &Task, elected_at: UnixTime) -> bool {
     if task.observed() != TaskState::Complete {
         return false;
     }
     let served = (task.serving_ns != 0).then(|| task.meta().updated_at().since(task.serving_since()));
-    // The time of the report says nothing about the time of the exit if the node has been away.
-    let is_reported_promptly = state.node_of(task).is_some_and(|node| node.state_since() <= task.serving_since());
+    // The time of the report says nothing about the time of the exit if the node or the leader has been away.
+    let connected_since = state.node_of(task).map(|node| node.state_since().max(elected_at));
+    let is_reported_promptly = connected_since.is_some_and(|since| since <= task.serving_since());
     let has_outlived_monitor = is_reported_promptly && served >= Some(rollout::config(service).monitor());
     let was_monitored = task.is_verified() || has_outlived_monitor;
     if !was_monitored && (is_server(service) || !may_complete(task)) {

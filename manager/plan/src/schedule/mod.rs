@@ -98,7 +98,10 @@ fn place_due(draft: &mut Draft<'_>, parked: &mut ParkedTasks, nodes: &mut Candid
     Triage { view, mounters, parked, nodes, pools }.run(draft);
     let mut groups = groups(view, parked.due_tasks(view));
     groups.sort_by_cached_key(|group| {
-        (group.tasks().map(|task| Precedence::of(task)).min(), !data::returns_to_data(view, mounters, group))
+        let precedence = group.tasks().map(|task| Precedence::of(task)).min();
+        // After a move, the task that it has stopped gets the room, and not one that has waited there all along.
+        let has_served = group.tasks().any(|task| task.replaces().worked);
+        (precedence, !data::returns_to_data(view, mounters, group), !has_served)
     });
     for group in groups {
         let full = group.full_networks(view, pools);

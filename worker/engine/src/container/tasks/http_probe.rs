@@ -222,6 +222,7 @@ fn misplaced(listeners: Vec<SocketAddr>, wanted: &[SocketAddr]) -> Option<Socket
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
