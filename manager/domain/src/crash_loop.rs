@@ -26,6 +26,15 @@ pub fn is_looping(task: &Task, now: UnixTime) -> bool {
     history.failures >= FAILURES && !has_run_longer && !is_first_verified
 }
 
+/// When the slot of a task last had enough consecutive failures for a loop: before this task, or with its own end. The
+/// restart policy may allow no task after that.
+pub fn reached_at(task: &Task) -> Option<UnixTime> {
+    if task.history().failures >= FAILURES {
+        return Some(task.meta().created_at());
+    }
+    (failures_until(task) >= FAILURES).then(|| task.meta().updated_at())
+}
+
 /// Whether a task has ended by itself with an error, or with 0 before it had [completed](HealthState::Completed) its
 /// work.
 pub fn is_failure(task: &Task) -> bool {

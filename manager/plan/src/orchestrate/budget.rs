@@ -10,6 +10,7 @@
 //! | `Preparing` | serves; its successor gets a node and the image | preparing |
 //! | `Unscheduled` | has a successor that found no node or no address | unscheduled |
 //! | `Verifying` | has a new task that is not [accepted](SlotBudget::accepts) yet | verifying |
+//! | `Restarting` | the same, but that task restarts a verified one | verifying and restarting |
 //! | `Decided` | has a new task that was accepted, failed or ended | verifying, until the update's `delay` has passed |
 //! | `Down` | does not serve, and is expected to do so again | down, for five minutes at most |
 //! | `Abandoned` | has a task without a node, on a lost or unresponsive node, or in a crash loop | nothing |
@@ -19,7 +20,8 @@
 //! | action | allowed while |
 //! |---|---|
 //! | create a successor for a task that serves | preparing + verifying < limit + unscheduled |
-//! | start a new task (start-first, or the old one does not serve) | verifying < limit |
+//! | start a new task beside one that serves (start-first) | verifying < limit |
+//! | replace a task that does not serve | verifying < limit + restarting |
 //! | stop a task that serves (stop-first) | verifying + down < limit |
 //! | the same, in a start-first service without room | verifying + down = 0 |
 //! | start a canary whose predecessor has exited or has no node | canaries that run < limit, or one is verified |
@@ -49,6 +51,7 @@ enum SlotPhase {
     Preparing,
     Unscheduled,
     Verifying,
+    Restarting,
     Decided {
         at: UnixTime,
     },
@@ -66,6 +69,7 @@ pub(super) struct SlotBudget {
     unscheduled: u64,
     preparing: u64,
     verifying: u64,
+    restarting: u64,
     down: u64,
     /// A task with the current specification is verified.
     is_spec_verified: bool,
@@ -100,6 +104,10 @@ impl SlotBudget {
             SlotPhase::Preparing => self.preparing += 1,
             SlotPhase::Unscheduled => self.unscheduled += 1,
             SlotPhase::Verifying => self.verifying += 1,
+            SlotPhase::Restarting => {
+                self.verifying += 1;
+                self.restarting += 1;
+            }
             SlotPhase::Decided { at } => {
                 let is_of_this_rollout = at >= target.service.update_status().started_at();
                 let delay_end = at + rollout::config(target.service).delay();
@@ -154,10 +162,13 @@ impl SlotBudget {
     }
 
     fn phase_with_new_task(&self, task: &Task) -> SlotPhase {
-        if !self.accepts(task) && !task.is_between_runs() {
-            return SlotPhase::Verifying;
+        if self.accepts(task) || task.is_between_runs() {
+            accepted(task)
+        } else if task.restarts_verified_task() {
+            SlotPhase::Restarting
+        } else {
+            SlotPhase::Verifying
         }
-        accepted(task)
     }
 
     /// Whether a task with the current specification has shown enough. The first one is accepted when it is verified,
@@ -168,7 +179,7 @@ impl SlotBudget {
 
     /// Allows no further replacement in this round.
     pub(super) fn close(&mut self) {
-        (self.limit, self.unscheduled) = (0, 0);
+        (self.limit, self.unscheduled, self.restarting) = (0, 0, 0);
         // The failed slot, so that it does not look as if all slots were available and no replacement under way.
         self.verifying += 1;
     }
@@ -189,6 +200,14 @@ impl SlotBudget {
             // The user has asked that no replica is missing.
             ReplacementOrder::Either => self.all_slots_available(),
         };
+        self.verifying += u64::from(is_allowed);
+        is_allowed
+    }
+
+    /// Like [`Self::try_replace`], for a slot that does not serve. It has nothing to lose, so it does not wait for
+    /// restarts in other slots, which may follow each other for ever.
+    pub(super) fn try_repair(&mut self) -> bool {
+        let is_allowed = self.verifying < self.limit.saturating_add(self.restarting);
         self.verifying += u64::from(is_allowed);
         is_allowed
     }

@@ -85,7 +85,7 @@ pub(crate) fn history(service: &Service, last: &Task, spec_version: u64, now: Un
 pub(crate) fn failed_at(service: &Service, task: &Task) -> Option<UnixTime> {
     let started_at = service.update_status.as_ref()?.started_at();
     let earlier = Some(task.history().failed_at()).filter(|at| *at != UnixTime::EPOCH);
-    let looping = (task.history().failures >= crash_loop::FAILURES).then(|| task.meta().created_at());
+    let looping = crash_loop::reached_at(task);
     let own = match task.health() {
         // A task that does not answer fails each rollout that finds it so.
         health if health.is_failure() && task.occupies_node() => Some(task.health_since().max(started_at)),

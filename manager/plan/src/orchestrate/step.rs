@@ -144,8 +144,7 @@ fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget) -> Sl
         SlotState::Done => {
             let intent = last.and_then(|last| Intent::of(target, last));
             let is_outdated = intent.is_some_and(|intent| intent.cause == ReplacementCause::Update);
-            SlotStep::Create(NewTask { intent, ..NewTask::default() })
-                .only_if(is_outdated && budget.try_replace(ReplacementOrder::StartFirst))
+            SlotStep::Create(NewTask { intent, ..NewTask::default() }).only_if(is_outdated && budget.try_repair())
         }
         SlotState::Live | SlotState::Stopping => SlotStep::Wait,
     }
@@ -176,14 +175,13 @@ fn create_successor<'a>(
         return SlotStep::Create(new).only_if(budget.try_prepare());
     }
     // The old task does not serve, so the successor takes over as soon as it can.
-    let mut has_turn = || budget.try_replace(ReplacementOrder::StartFirst);
     if old.occupies_node() {
-        return SlotStep::Create(new).only_if(has_turn());
+        return SlotStep::Create(new).only_if(budget.try_repair());
     }
     match (is_stale_restart(target, old), old.is_blocked()) {
         (true, true) => SlotStep::Exchange(old, new),
-        (true, false) => SlotStep::Exchange(old, new).only_if(has_turn()),
-        (false, true) => SlotStep::Create(new).only_if(has_turn()),
+        (true, false) => SlotStep::Exchange(old, new).only_if(budget.try_repair()),
+        (false, true) => SlotStep::Create(new).only_if(budget.try_repair()),
         // It keeps its room during its restart delay, and gets a successor when it has started.
         (false, false) => SlotStep::Wait,
     }
