@@ -253,14 +253,15 @@ fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     !view.allows_process(process, service) && !service.is_job() && !awaits_room
 }
 
-/// Whether another task fits beside those that the node has got, and beside all that wait for their restart
-/// or for a move from or to this node.
+/// Whether another task fits beside those that the node has got or gets with a volume, and beside all that wait for
+/// their restart or for a move from or to this node.
 pub(super) fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
     let spec = service.spec().task();
     let is_awaited = |task: &Task| task.not_before() + COMMIT_TIME >= view.now || awaits_move_at(task, node, view);
+    let is_arriving = |task: &Task| task.service_id != service.id && follows_move_to(task, node, view);
     let takes_room = |task: &Task| match task.observed() {
         TaskState::New | TaskState::Pending => task.service_id != service.id && is_awaited(task),
-        state => task.node_id == node && state <= TaskState::Running,
+        state => state <= TaskState::Running && (task.node_id == node || is_arriving(task)),
     };
     let tasks: Vec<_> = view.state.tasks().filter(|task| takes_room(task)).collect();
     let used: i64 = tasks.iter().filter_map(|task| view.state.spec_of(task)).map(|spec| reserved_memory(&spec)).sum();
@@ -278,6 +279,14 @@ fn awaits_move_at(task: &Task, node: &str, view: ClusterView<'_>) -> bool {
     let own = view.state.moving_volumes().filter(|volume| view.mounts(&service, volume.name()));
     let mut moves = own.filter_map(|volume| volume.moving.as_ref());
     moves.any(|record| record.source_node_id == node || record.target_node_id == node)
+}
+
+/// Whether a task that still has its node will follow its volume to this one, where its room is kept meanwhile.
+fn follows_move_to(task: &Task, node: &str, view: ClusterView<'_>) -> bool {
+    let Some(service) = view.state.service(task.service_id()) else { return false };
+    let own = view.state.moving_volumes().filter(|volume| view.mounts(&service, volume.name()));
+    let mut moves = own.filter_map(|volume| volume.moving.as_ref());
+    moves.any(|record| record.source_node_id == task.node_id && record.target_node_id == node)
 }
 
 /// Whether the network of a service, if it has one, is sure to have the addresses for another task.
