@@ -113,10 +113,8 @@ fn translate(
         restart: restart(assigned),
         ready_at: readiness::targets(assignments, task, &assigned.bound_ports),
         routed_at: readiness::routed_at(assignments, task),
-        // A task that serves is not asked again after a restart of the daemon.
-        http_probe: settings
-            .and_then(|settings| settings.http_probe.clone())
-            .filter(|_| !task.counts_as_running() || task.has_failed_check()),
+        http_probe: settings.and_then(|settings| settings.http_probe.clone()),
+        has_passed_probe: task.counts_as_running() && !task.has_failed_check(),
         ready_within: settings.and_then(|settings| settings.readiness_timeout),
         was_started: known >= TaskState::Starting && !known.is_terminal(),
         is_job: task.job,

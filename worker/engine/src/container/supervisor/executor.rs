@@ -341,22 +341,23 @@ impl<S: Steps + TaskSteps> Executor<S> {
         loop {
             let mut pause = pauses.next().unwrap_or_default();
             let required = if is_overdue() { RequiredPorts::Any } else { RequiredPorts::All };
-            let readiness = match (self.port_readiness(container, required).await, self.http_probe(container)) {
-                (Readiness::Failing(_), _) => {
-                    let other = self.steps.other_listener(&self.entry, container, facts.process.pid).await;
-                    Readiness::Failing(FailedCheck::ClosedPorts(other))
-                }
-                (Readiness::Ready, Some(probe)) => {
-                    let limit = age().clamp(ANSWER_TIMEOUT_MIN, ANSWER_TIMEOUT_MAX);
-                    let answers = self.steps.ask(&self.entry, task, limit).await;
-                    if answers.values().any(|answer| *answer != Answer::Good) {
-                        facts.former_answers.extend(self.steps.ask_siblings(task).await);
+            let readiness =
+                match (self.port_readiness(container, required).await, self.http_probe(container, facts.readiness)) {
+                    (Readiness::Failing(_), _) => {
+                        let other = self.steps.other_listener(&self.entry, container, facts.process.pid).await;
+                        Readiness::Failing(FailedCheck::ClosedPorts(other))
                     }
-                    pause = pause.max(HTTP_PROBE_INTERVAL);
-                    Readiness::of_ports(&answers, &facts.former_answers, is_overdue(), probe.is_chosen)
-                }
-                (readiness, _) => readiness,
-            };
+                    (Readiness::Ready, Some(probe)) => {
+                        let limit = age().clamp(ANSWER_TIMEOUT_MIN, ANSWER_TIMEOUT_MAX);
+                        let answers = self.steps.ask(&self.entry, task, limit).await;
+                        if answers.values().any(|answer| *answer != Answer::Good) {
+                            facts.former_answers.extend(self.steps.ask_siblings(task).await);
+                        }
+                        pause = pause.max(HTTP_PROBE_INTERVAL);
+                        Readiness::of_ports(&answers, &facts.former_answers, is_overdue(), probe.is_chosen)
+                    }
+                    (readiness, _) => readiness,
+                };
             if readiness.supersedes(facts.readiness) {
                 return readiness;
             }
@@ -364,17 +365,19 @@ impl<S: Steps + TaskSteps> Executor<S> {
         }
     }
 
-    /// The HTTP request that a task has to answer. A health check replaces it, unless the user has asked for both.
-    fn http_probe<'a>(&self, task: &'a TaskContainer) -> Option<&'a HttpProbe> {
-        task.http_probe
-            .as_ref()
-            .filter(|probe| task.ready_within.is_some() && (probe.is_chosen || self.health().is_none()))
+    /// The HTTP request that a task has to answer. A health check replaces it, unless the user has asked for both. One
+    /// that has failed is repeated until it succeeds.
+    fn http_probe<'a>(&self, task: &'a TaskContainer, last: Readiness) -> Option<&'a HttpProbe> {
+        let probe = task.http_probe.as_ref().filter(|_| task.ready_within.is_some())?;
+        let has_failed = matches!(last, Readiness::Failing(FailedCheck::Silence | FailedCheck::Error(_)));
+        let is_required = !task.has_passed_probe && (probe.is_chosen || self.health().is_none());
+        (has_failed || is_required).then_some(probe)
     }
 
     /// The readiness of a task, as far as it is known without a wait for its process.
     pub(crate) async fn readiness(&self, task: &TaskContainer) -> Readiness {
         match self.port_readiness(task, RequiredPorts::All).await {
-            Readiness::Ready if self.http_probe(task).is_some() => Readiness::Pending,
+            Readiness::Ready if self.http_probe(task, Readiness::Pending).is_some() => Readiness::Pending,
             readiness => readiness,
         }
     }
@@ -402,7 +405,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
         if now.addresses != before.addresses && !self.steps.is_ready(&self.entry, container, RequiredPorts::Any).await {
             tracing::warn!("none of the changed published ports accepts connections");
             facts.readiness = Readiness::Failing(FailedCheck::ClosedPorts(None));
-        } else if now.h2c != before.h2c && self.http_probe(container).is_some() {
+        } else if now.h2c != before.h2c {
             let answers = Box::pin(self.steps.ask(&self.entry, task, ANSWER_TIMEOUT_MAX)).await;
             if answers.values().any(|answer| *answer == Answer::Silence) {
                 tracing::warn!("the task does not answer in the changed protocol");

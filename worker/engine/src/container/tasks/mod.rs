@@ -65,6 +65,8 @@ pub struct TaskContainer {
     pub routed_at: Option<HttpEndpoint>,
     /// The requests that it has to answer at `routed_at`.
     pub http_probe: Option<HttpProbe>,
+    /// Whether the managers know that it serves. It is then not asked again after a restart of the daemon.
+    pub has_passed_probe: bool,
     /// The timeout for these probes; `None`: the task receives traffic at once.
     pub ready_within: Option<Duration>,
     /// The managers know that its process was started.
@@ -98,6 +100,7 @@ impl TaskContainer {
             ready_at: Vec::new(),
             routed_at: None,
             http_probe: None,
+            has_passed_probe: false,
             ready_within: None,
             was_started: false,
             is_job: false,
