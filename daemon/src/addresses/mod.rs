@@ -221,8 +221,9 @@ fn resolve(flag: &'static str, text: &str, port: u16, interfaces: &[Interface]) 
         interfaces.iter().filter(|i| i.name == name && i.address.is_ipv4()).map(|i| i.address).collect();
     match on.as_slice() {
         [] if may_be_address(text) => {
-            let named =
-                interfaces.iter().filter(|i| i.address.is_ipv4()).map(|i| format!("{} ({})", i.name, i.address));
+            // The bridges of containers come and go, and no other node can reach them.
+            let is_listed = |i: &&Interface| i.address.is_ipv4() && !LinkNames::default().is_container_link(&i.name);
+            let named = interfaces.iter().filter(is_listed).map(|i| format!("{} ({})", i.name, i.address));
             let interfaces = named.take(MAX_LISTED).collect::<Vec<_>>().join(", ");
             Err(Error::NoInterface { flag, text: text.to_owned(), interfaces })
         }
