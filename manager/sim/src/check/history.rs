@@ -23,6 +23,8 @@ const MIN_SLACK: Duration = Duration::from_secs(2);
 const STEPS_PER_REPLACEMENT: u32 = 15;
 /// How long a stop waits for a balancer that does not answer, according to `docs/explanations/updates.md`.
 pub(super) const BALANCER_TIMEOUT: Duration = Duration::from_secs(5);
+/// A commit without a slow log, with the time until the planner reacts.
+const MIN_COMMIT_TIME: Duration = Duration::from_millis(10);
 const FOREVER: UnixTime = UnixTime::from_ns(i64::MAX);
 
 #[derive(Default)]
@@ -229,6 +231,13 @@ impl Disturbances {
 
     pub(super) fn was_reset(&self, volume: &str, since: UnixTime) -> bool {
         self.resets.is_since(volume, since)
+    }
+
+    /// Whether a disk was reset before the managers could store the data version of a process that started at this
+    /// time. That takes two commits: the node's report, and the planner's change of the volume.
+    pub(super) fn was_reset_at_once(&self, volume: &str, started: UnixTime) -> bool {
+        let stored_at = started + 2 * (self.step_delay + MIN_COMMIT_TIME);
+        self.was_reset(volume, started) && !self.was_reset(volume, stored_at)
     }
 
     pub(super) fn election(&self, since: UnixTime) -> Option<Exemption> {

@@ -219,11 +219,13 @@ impl Safety {
         let is_uninformed = is_given_up && !view.is_in_service(new) && !machine.is_connected();
         let has_writes = new.initial_content.get(&pid).is_some_and(|found| *found >= writes);
         let is_empty = new.initial_content.is_empty();
+        let is_unrecorded = history.was_reset_at_once(volume, last.started);
         for (check, holds) in [(Violation::EmptyData, !is_empty), (Violation::OlderData, is_empty || has_writes)] {
             findings
                 .check(check)
                 .exempt_if(is_overtaken, Exemption::Request)
                 .exempt_if(is_uninformed && check == Violation::OlderData, Exemption::MachineFault)
+                .exempt_if(is_unrecorded && check == Violation::OlderData, Exemption::DataFault)
                 .require(holds, format_args!("{new} lacks what {last} wrote to {volume}"));
         }
     }
