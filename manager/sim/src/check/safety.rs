@@ -219,7 +219,9 @@ impl Safety {
         let is_uninformed = is_given_up && !view.is_in_service(new) && !machine.is_connected();
         let has_writes = new.initial_content.get(&pid).is_some_and(|found| *found >= writes);
         let is_empty = new.initial_content.is_empty();
-        let is_unrecorded = history.was_reset_at_once(volume, last.started);
+        let previous = writers.rfind(|(pid, other)| other.is_reported && had_same_data(pid, other));
+        let lacks_only_last = previous.is_none_or(|(pid, _)| new.initial_content.contains_key(&pid));
+        let is_unrecorded = lacks_only_last && history.was_reset_at_once(volume, last.started);
         for (check, holds) in [(Violation::EmptyData, !is_empty), (Violation::OlderData, is_empty || has_writes)] {
             findings
                 .check(check)
