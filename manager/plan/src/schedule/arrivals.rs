@@ -10,14 +10,14 @@ use skep_proto::v1::{MovePhase, Task};
 use skep_state::State;
 
 /// The newest task of each slot whose volumes are being copied, with the node on which the slot will need room. A task
-/// whose volumes are converted within their node has that room until it ends.
+/// whose volumes are converted within their node has that room until it ends. A prepared successor can wait for room.
 pub(crate) fn arrivals(state: &State) -> Vec<(Arc<Task>, &NodeId)> {
     let (mounters, mut arrivals) = (Mounters::new(state), Vec::new());
     let records = active(state).into_values().map(|active| active.record);
     for record in records.filter(|record| !record.adopt && record.phase() < MovePhase::Switched) {
         let group = VolumeGroup::exactly(state, &mounters, &record.volumes);
         for (service, slot) in group.slots() {
-            let tasks = || state.tasks_of_slot(service.id(), slot);
+            let tasks = || state.tasks_of_slot(service.id(), slot).filter(|task| !task.is_prepared());
             let live = tasks().filter(|task| !task.observed().is_terminal()).max_by_key(|task| task.meta().created_ns);
             // A failover is decided before the task that the move has stopped gets its successor.
             let stopped =

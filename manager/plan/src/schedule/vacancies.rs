@@ -97,29 +97,36 @@ pub(super) fn booked_table(view: &State, except: &[(&Service, u64)]) -> NodeTabl
     table
 }
 
-/// The room that the targets of moves keep free, except for some slots. A task that does not fit keeps nothing, because
-/// it would keep the target's own tasks from restarting.
+/// The room that the targets of moves keep free, except for some slots. A task that does not fit beside the target's own
+/// tasks keeps nothing, because it would keep them from restarting. Those between two runs count too.
 pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Bookings {
-    let mut bookings = Bookings::new();
-    for (task, target) in arrivals(view) {
-        if !is_in_slots(&task, except)
-            && let Some(group) = group_of(view, &task)
-            && let Some(booking) = Booking::of(&group)
-            && view
-                .node(target)
-                .is_some_and(|node| fits_without(view, &node, &group, &[], &Bookings::new(), Task::is_prepared))
-        {
-            bookings.insert((target.to_owned(), task.id().to_owned()), booking);
+    let (mut arrivals, mut bookings) = (arrivals(view), Bookings::new());
+    if arrivals.is_empty() {
+        return bookings;
+    }
+    // A task that has stopped for a conversion is one of the target's own.
+    arrivals.sort_by_key(|(task, target)| task.node_id() != Some(target));
+    let mut taken = bookings_of_restarts(view, &[]);
+    for (task, target) in arrivals {
+        let (Some(group), Some(node)) = (group_of(view, &task), view.node(target)) else { continue };
+        let Some(booking) = Booking::of(&group) else { continue };
+        let key = (target.to_owned(), task.id().to_owned());
+        if taken.contains_key(&key) || fits_without(view, &node, &group, &[], &taken, Task::is_prepared) {
+            taken.insert(key.clone(), booking.clone());
+            bookings.extend((!is_in_slots(&task, except)).then_some((key, booking)));
         }
     }
     bookings
 }
 
-/// The room that tasks keep during their restart delay, or while they wait for a move, except for some slots.
+/// The room that tasks keep from the end of their predecessors until they are assigned or blocked, and while they wait
+/// for a move, except for some slots.
 pub(super) fn bookings_of_restarts(view: &State, except: &[(&Service, u64)]) -> Bookings {
     let (mounters, mut bookings) = (Mounters::new(view), Bookings::new());
-    // After its delay, a task is assigned or blocked.
-    let keeps_room = |task: &Task| if task.is_blocked() { task.wait() == Wait::Move } else { task.not_before_ns != 0 };
+    let keeps_room = |task: &Task| match task.is_blocked() {
+        true => task.wait() == Wait::Move,
+        false => task.not_before_ns != 0 || task.replaces.is_some(),
+    };
     for task in view.pending_tasks().filter(|task| keeps_room(task) && !task.is_prepared()) {
         if !is_in_slots(task, except)
             && let Some(group) = group_of(view, task)
