@@ -19,6 +19,7 @@ use skep_proto::v1::{LeaseRequest, StandbyFacts, StandbyOrder, StandbyOrders};
 use skep_runtime::Fence;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
+use tokio::time::MissedTickBehavior;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tracing::Instrument as _;
@@ -32,6 +33,8 @@ pub(crate) use copy::StandbyCopy;
 
 /// The pause before a step on the disk is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often a node with subvolumes looks for the snapshots of ended copies.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a node that lacks btrfs looks for it again.
 const SUPPORT_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -89,6 +92,8 @@ impl Standbys {
     async fn follow_copies(self: &Arc<Self>) {
         let mut tasks: BTreeMap<String, AbortOnDropHandle<()>> = BTreeMap::new();
         let (mut assigned, mut applied) = (self.assigned.clone(), None);
+        let mut cleanup = tokio::time::interval(CLEANUP_INTERVAL);
+        cleanup.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let current = Arc::clone(&assigned.borrow_and_update());
             let StandbyOrders { outgoing, incoming } = orders_in(&current);
@@ -124,8 +129,22 @@ impl Standbys {
             tokio::select! {
                 changed = assigned.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(RETRY_DELAY), if wanted.is_some() && wanted != applied => {}
+                _ = cleanup.tick(), if wanted == applied && self.engine.volumes().has_subvolumes() => {
+                    if let Some((ids, _)) = wanted {
+                        self.remove_late_snapshots(ids).await;
+                    }
+                }
             }
         }
+    }
+
+    /// A pass that was in progress when its copy ended can still create a snapshot. `ids`: the copies that go on.
+    async fn remove_late_snapshots(&self, ids: BTreeSet<String>) {
+        let volumes = self.engine.volumes().clone();
+        if let Ok(Err(error)) = spawn_blocking(move || volumes.retain_standbys(&ids)).await {
+            tracing::debug!(%error, "the snapshot of an ended standby copy can't be removed yet");
+        }
+        self.has_ended_copies.notify_one();
     }
 
     async fn report_support(&self) {

@@ -28,6 +28,11 @@ impl Volumes {
         self.0.pool.unsupported_reason()
     }
 
+    /// Whether this node stores anything in subvolumes.
+    pub fn has_subvolumes(&self) -> bool {
+        *self.0.pool.exists.borrow()
+    }
+
     /// The name of the subvolume whose snapshots have a volume. They don't have a displaced one under its new name.
     pub fn subvolume_of(&self, name: &str) -> Option<String> {
         let link = self.0.dir.join(name);

@@ -45,6 +45,14 @@ fn freeze(cluster: &Cluster, node: &str, is_frozen: bool) -> Result<()> {
     Ok(())
 }
 
+/// Runs a command in the directory of a node's volumes. The error lists what is there.
+fn in_volumes(cluster: &Cluster, node: &str, command: &str) -> Result<()> {
+    let script = format!("cd $0/engine/volumes && {command} || {{ ls -lA . .pool; exit 1; }}");
+    let output = cluster.lab.exec(node, "sh")?.args(["-c", &script]).arg(cluster.lab.data_dir(node)).output()?;
+    ensure!(output.status.success(), "{command} on {node}:\n{}", String::from_utf8_lossy(&output.stdout));
+    Ok(())
+}
+
 /// Lets the node of some databases fail, waits until they work elsewhere, repairs the node, and checks them.
 /// `meanwhile` gets a node that works.
 fn fail_over(
@@ -137,6 +145,9 @@ fn a_volume_gets_a_standby_needs_neither_that_nor_a_quorum_and_loses_it_again() 
     lab.restart(&standby)?;
     database.await_protection()?;
 
+    // A pass that was in progress when its copy ended leaves such a snapshot.
+    in_volumes(&cluster, &primary, "btrfs subvolume create .pool/ended.sent.1")?;
+
     // The managers lose each other.
     let block = "nft add table inet test; nft add chain inet test in '{ type filter hook input priority 0; }'; \
                  nft add rule inet test in tcp dport 2377 iif != lo drop";
@@ -150,16 +161,14 @@ fn a_volume_gets_a_standby_needs_neither_that_nor_a_quorum_and_loses_it_again() 
     database.await_writes_for(BEYOND_LEASE)?;
     on_all("nft delete table inet test")?;
     ensure!(database.await_protection()?[0] == primary && database.runs()? == 2, "the task was interrupted");
+    patiently("the removal of a late snapshot", || in_volumes(&cluster, &primary, "test ! -e .pool/ended.sent.1"))?;
 
     patiently("the drain", || skep(&cluster, &format!("node drain --move-volumes {primary}")))?;
     database.verify()?;
     let [primary, _] = database.await_protection()?;
     relabel("")?;
-    patiently("a plain directory, and no image", || {
-        let plain = "cd $0/engine/volumes && test ! -L db && test ! -L db-extra && test ! -e .pool.btrfs";
-        ensure!(lab.exec(&primary, "sh")?.args(["-c", plain]).arg(lab.data_dir(&primary)).status()?.success());
-        Ok(())
-    })?;
+    let is_plain = "test ! -L db && test ! -L db-extra && test ! -e .pool.btrfs";
+    patiently("a plain directory, and no image", || in_volumes(&cluster, &primary, is_plain))?;
     database.verify()?;
     cluster.down()
 }
