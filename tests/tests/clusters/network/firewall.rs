@@ -84,6 +84,18 @@ impl Scene {
         Ok(())
     }
 
+    /// Waits for the containers of [`Self::deploy`] after a reboot. [`Self::install`] replaces `/run` and other mounts,
+    /// which a container that is starting needs.
+    fn await_restarts(&self, node: &str) -> Result<()> {
+        let inspect = "skep inspect --format '{{.Name}} {{.State.Status}} {{.State.Error}}' \
+                       $(skep ps --all --quiet --filter is-task=false)";
+        eventually(&format!("the containers of {node}"), || {
+            let states = self.sh(node, inspect)?;
+            ensure!(states.lines().all(|line| line.contains(" running")), "{states}");
+            Ok(())
+        })
+    }
+
     fn get(&self, machine: &str, container: Option<&str>, address: &str) -> Result<String> {
         self.sh(
             machine,
@@ -215,6 +227,7 @@ mod long {
         for node in ["n1", "n2"] {
             lab.kill(node)?;
             lab.restart(node)?;
+            scene.await_restarts(node)?;
             scene.install(node)?;
         }
         scene.sh("n1", "/lib/ufw/ufw-init start")?;
