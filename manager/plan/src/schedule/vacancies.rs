@@ -97,8 +97,8 @@ pub(super) fn booked_table(view: &State, except: &[(&Service, u64)]) -> NodeTabl
     table
 }
 
-/// The room that the targets of moves keep free, except for some slots. A task that does not fit beside the target's own
-/// tasks keeps nothing, because it would keep them from restarting. Those between two runs count too.
+/// The room that the targets of moves keep free, except for some slots. A task that does not fit beside the target's
+/// own tasks keeps nothing, because it would keep them from restarting. Those between two runs count too.
 pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Bookings {
     let (mut arrivals, mut bookings) = (arrivals(view), Bookings::new());
     if arrivals.is_empty() {
