@@ -209,9 +209,10 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
                 };
                 next.relocating = relocations.into_iter().take(parallelism).map(|task| task.task_id).collect();
             }
-            Err(Obstacle::NoAddress) => next.rebalancing = false,
             // A change of the service or its tasks triggers another check.
-            Err(_) => {}
+            Err(Obstacle::Updating | Obstacle::NotConverged) => {}
+            // The others last until the user acts. An update may have added a volume or a host port since the request.
+            Err(_) => next.rebalancing = false,
         }
     }
     if next != *service {
