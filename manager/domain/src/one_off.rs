@@ -149,7 +149,9 @@ fn node_with_data(
     let used = model.and_then(Task::node_id).map(ToOwned::to_owned);
     let reads_node = container.mounts.iter().any(|mount| mount.r#type() == MountType::Bind);
     let has_data = container.exclusive_mounts().next().is_some();
-    let awaits_first_task = used.is_none() && service.spec().replicas() > Some(0);
+    // A task that was stopped, or is from before an update added a volume, says nothing about the node of the next one.
+    let shows_node = |task: &Task| !has_data || task.in_service() && mounts_data_of(state, task, container);
+    let awaits_first_task = !model.is_some_and(shows_node) && service.spec().replicas() > Some(0);
     let no_node_yet = || {
         let hint = "try again when its first task has started, or scale it to 0";
         Hinted::new(format!("the data of service {} has no node yet", service.name()), hint)
@@ -174,6 +176,13 @@ fn node_with_data(
         VolumeAffinity::Anywhere => Ok(used.filter(|id| reads_node && is_usable(id))),
         VolumeAffinity::First(first) => Ok(used.into_iter().chain(first.preferred).chain(first.nodes).find(is_usable)),
     }
+}
+
+/// Whether a task mounts all volumes and directories of a specification.
+fn mounts_data_of(state: &State, task: &Task, container: &ContainerSpec) -> bool {
+    let spec = state.spec_of(task).unwrap_or_default();
+    let is_mounted = |source: &String| spec.container().mounts.iter().any(|mount| mount.source == *source);
+    container.exclusive_mounts().all(|mount| is_mounted(&mount.source))
 }
 
 /// Whether a service holds a one-off task of a service that is gone, or is being removed.
