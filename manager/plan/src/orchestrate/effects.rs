@@ -50,6 +50,12 @@ pub(super) fn create(
         SlotKey::Node(node) => (0, node.to_string(), node.to_string()),
     };
     let attempt = if slot.current.is_some() { slot.tasks.last().copied() } else { predecessor };
+    // A successor that found no room has not run. The one that takes its place continues the same attempt.
+    let exchanged = attempt.filter(|last| last.is_prepared() && last.is_blocked() && last.spec_version == spec_version);
+    let history = match exchanged {
+        Some(exchanged) => exchanged.history.clone(),
+        None => attempt.and_then(|last| restart::history(service, last, spec_version, draft.now)).map(Box::new),
+    };
     let follows_completed = new.intent.is_none()
         && predecessor.is_some_and(|old| old.health() == HealthState::Completed && old.spec_version == spec_version);
     draft.create_task(Task {
@@ -73,7 +79,7 @@ pub(super) fn create(
         is_canary: is_canary_phase && new.like.is_none() && !follows_completed,
         job: service.is_job(),
         run: service.runs().number,
-        history: attempt.and_then(|last| restart::history(service, last, spec_version, draft.now)).map(Box::new),
+        history,
         replaces: predecessor.map(|old| Box::new(replacement(service, old, new.intent))),
         ..Task::default()
     });

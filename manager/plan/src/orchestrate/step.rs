@@ -214,8 +214,12 @@ fn make_room<'a>(
     budget: &mut SlotBudget,
 ) -> SlotStep<'a> {
     let stops_first = intent.order == ReplacementOrder::StopFirst;
+    // Without the restart delay of this successor, attempts that fail at once would follow each other without a pause.
+    let not_before = (new.not_before_ns != 0).then(|| new.not_before());
+    let in_order =
+        |order| SlotStep::Create(NewTask { not_before, ..successor(target, old, Intent { order, ..intent }) });
     if stops_first && new.replaces().order() == ReplacementOrder::StartFirst {
-        return SlotStep::Create(successor(target, old, intent));
+        return in_order(ReplacementOrder::StopFirst);
     }
     // As in Docker, a drain empties its node, unless the service itself asks for start-first.
     if intent.cause == ReplacementCause::Eviction && (stops_first || !asks_to_start_first(target)) {
@@ -226,7 +230,7 @@ fn make_room<'a>(
     } else if schedule::is_schedulable_soon(target.state, new) {
         SlotStep::Poll
     } else {
-        SlotStep::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent }))
+        in_order(ReplacementOrder::Either)
     }
 }
 
