@@ -169,7 +169,10 @@ fn cause_of_failure(
     let is_loss_final = limits_restarts(service);
     let was_killed = |process: &TaskProcess| {
         let is_killed = process.has_ended_as(End::Killed) || (is_loss_final && process.has_ended_unasked());
-        is_killed && process.has_ended_after(since)
+        // A node that was away reports the end later.
+        let is_reported_later = |task: &Task| task.has_ended_by_itself() && task.meta().updated_at() >= since;
+        let task = view.state.task(process.task().id());
+        is_killed && (process.has_ended_after(since) || task.is_some_and(|task| is_reported_later(&task)))
     };
     // Managers that have forgotten their order to stop a task see it end by itself.
     let was_stopped = |process: &TaskProcess| history.has_forgotten_stop(process) && process.has_ended_after(since);

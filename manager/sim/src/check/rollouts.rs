@@ -319,7 +319,7 @@ impl<'a> Timeline<'a> {
                 .exempt_if(self.had_released_successor(new, *at), Exemption::Rollout)
                 .require(new.task().meta().created_at() <= *at, format_args!("{new} starts during a pause")),
             ChangeStage::Active if self.fails_only_by_exit() => {
-                self.check_parallelism(new, findings);
+                self.check_parallelism(new, old, findings);
                 let earlier_turns = self.turns().take_while(|first| !std::ptr::eq(*first, new)).count();
                 self.check_pace(format_args!("{new} starts"), earlier_turns, findings);
             }
@@ -340,13 +340,15 @@ impl<'a> Timeline<'a> {
     }
 
     /// Checks that a turn does not begin too early.
-    fn check_parallelism(&self, new: &TaskProcess, findings: &mut CheckResults) {
+    fn check_parallelism(&self, new: &TaskProcess, old: &TaskProcess, findings: &mut CheckResults) {
         let config = &self.change.config;
         let others = self.turns().filter(|first| first.slot() != new.slot() && self.old_process(first).is_some());
         let others = others.collect_vec();
         if others.len() < parallelism(config) {
             return;
         }
+        // A slot that the previous change has stopped has no replica to lose, so it need not wait for the delay.
+        let was_stopping = old.signalled.is_some_and(|at| at < self.change.since);
         let limits = [
             (Violation::Parallelism, Duration::ZERO, Duration::ZERO),
             (Violation::Monitor, Duration::ZERO, config.monitor()),
@@ -359,7 +361,8 @@ impl<'a> Timeline<'a> {
             let lasts =
                 |first: &&&TaskProcess| self.end_of_turn(first, delay, monitor).is_none_or(|end| end > new.started);
             let lasting = others.iter().filter(lasts).collect_vec();
-            findings.check(check).exempt_for(self.disturbance()).require(
+            let unconverged = (was_stopping && check == Violation::UpdateDelay).then_some(Exemption::Unconverged);
+            findings.check(check).exempt_for(self.disturbance().or(unconverged)).require(
                 lasting.len() < parallelism(config),
                 format_args!("{new} starts during the turn of {}", lasting.iter().format(", ")),
             );
