@@ -100,10 +100,13 @@ fn check_service(
     if wanted > 0 && current >= wanted {
         let has_shortage = kinds.iter().any(|kind| matches!(kind, Kind::Failed | Kind::Degraded | Kind::Starting));
         // A new task that fails its probe for lack of its database is kept out of the balancers.
-        let is_unready =
-            |process: &&TaskProcess| view.state.task(process.task().id()).is_some_and(|task| !task.is_ready());
-        let mut unready = view.current_processes(service).filter(serves).filter(is_unready);
-        comparison.exemption = comparison.exemption.or(unready.find_map(|process| history.outage(process, view.now)));
+        let fails_probe = |process: &&TaskProcess| {
+            view.state.task(process.task().id()).is_some_and(|task| !task.is_ready() && task.has_failed_check())
+        };
+        let mut failing = view.current_processes(service).filter(serves).filter(fails_probe);
+        let is_only_starting = !kinds.iter().any(|kind| matches!(kind, Kind::Failed | Kind::Degraded));
+        let outage = failing.find_map(|process| history.outage(process, view.now)).filter(|_| is_only_starting);
+        comparison.exemption = comparison.exemption.or(outage);
         comparison.require_absent(has_shortage, format_args!("{name} is {kinds:?}, but all its tasks serve"));
     }
     let serving = view.world.processes_of(service).filter(|process| process.serves(view.now)).count();

@@ -170,8 +170,8 @@ fn cause_of_failure(
     let was_killed = |process: &TaskProcess| {
         let is_killed = process.has_ended_as(End::Killed) || (is_loss_final && process.has_ended_unasked());
         // A node that was away reports the end later.
-        let is_reported_later = |task: &Task| task.has_ended_by_itself() && task.meta().updated_at() >= since;
-        let task = view.state.task(process.task().id());
+        let is_reported_later = |task: &Task| task.has_ended_by_itself() && task.health_since() >= since;
+        let task = view.state.task(process.task().id()).filter(|_| process.has_ended_as(End::Killed));
         is_killed && (process.has_ended_after(since) || task.is_some_and(|task| is_reported_later(&task)))
     };
     // Managers that have forgotten their order to stop a task see it end by itself.
