@@ -15,6 +15,9 @@ pub const TUNNEL_ADDRESSES: u32 = 7;
 /// The wire version from which a rollout that waits for nodes has its own state.
 pub const BLOCKED_ROLLOUTS: u32 = 7;
 
+/// The wire version from which a standby reports the images that it lacks.
+pub const STANDBY_IMAGES: u32 = 7;
+
 /// The oldest wire version that Skep works with.
 pub const OLDEST_WIRE: u32 = 6;
 

@@ -36,6 +36,9 @@ use crate::state::WorkerState;
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a manager may take to answer a report, before the worker tries the next manager.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a manager may take to answer while it is a standby that grants no leases. The other managers have to hear
+/// of that before the lease ends, or the containers are killed.
+const SILENT_STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the host of a manager that doesn't answer may take to accept a TCP connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// While tasks are starting, reports are delayed by this time, because each report costs all managers a log entry.
@@ -137,22 +140,21 @@ async fn run_session(worker: &WorkerState, address: &str, pace: &mut Pace) -> Re
         async move {
             let channel = connector.channel(&address).map_err(|error| Status::unavailable(error.to_string()))?;
             let answer = registration::request(channel, request);
-            wait_for_answer(&connector.route(&address), SESSION_TIMEOUT, probe_interval, answer).await
+            wait_for_answer(worker, &address, SESSION_TIMEOUT, probe_interval, answer).await
         }
     };
     let (address, OpenSession { client, registered, messages }) = Box::pin(registration::open(address, ask)).await?;
-    let route = connector.route(&address);
     tracing::Span::current().record("manager.address", &address).record("session.id", &registered.session_id);
     tracing::info!("session open");
     let begun = Instant::now();
-    link.connected.send_replace(Some(address));
+    link.connected.send_replace(Some(address.clone()));
     link.set_known(true);
     link.set_refusal(None);
     worker.statuses.report_all();
     pace.answered(registered.heartbeat_ns, registered.spread_ns);
     let ended = tokio::select! {
         ended = receive_messages(worker, messages, &client) => ended,
-        ended = send_reports(worker, ReportSender::new(client.clone()), &route, &registered.session_id, pace) => ended,
+        ended = send_reports(worker, ReportSender::new(client.clone()), &address, &registered.session_id, pace) => ended,
         () = path_mtu_changed(worker, path_mtu) => Status::ok("the node's description has changed"),
         () = connector.description_changed(&description) => Status::ok("the node's CA or the subnets of its machine have changed"),
     };
@@ -164,6 +166,7 @@ async fn run_session(worker: &WorkerState, address: &str, pace: &mut Pace) -> Re
 /// Waits for a manager's answer until the deadline, or until the manager's host is not reachable. So a slow manager
 /// gets much time, and a dead one is detected quickly.
 async fn wait_for_answer<T>(
+    worker: &WorkerState,
     address: &str,
     within: Duration,
     probe_interval: Duration,
@@ -172,8 +175,17 @@ async fn wait_for_answer<T>(
     let gone = async {
         loop {
             tokio::time::sleep(probe_interval).await;
-            let connected = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
+            let connected =
+                tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(worker.connector.route(address))).await;
             if !matches!(connected, Ok(Ok(_))) {
+                return;
+            }
+        }
+    };
+    let hangs = async {
+        loop {
+            tokio::time::sleep(SILENT_STANDBY_TIMEOUT).await;
+            if worker.moves.standbys.is_silent_standby(address) {
                 return;
             }
         }
@@ -183,6 +195,7 @@ async fn wait_for_answer<T>(
             answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("the manager did not answer within {within:?}"))))
         }
         () = gone => Err(Status::unavailable("the manager did not answer, and its host accepts no connection")),
+        () = hangs => Err(Status::unavailable("the manager did not answer, and grants no lease as a standby")),
     }
 }
 
@@ -307,10 +320,11 @@ async fn send_reports(
         };
         let sent = SystemTime::now();
         // If the report fails, its statuses are lost, but the next session sends all statuses and facts again.
-        let answer = match wait_for_answer(address, REPORT_TIMEOUT, pace.probe_interval(), sender.send(report)).await {
-            Ok(answer) => answer,
-            Err(status) => return status,
-        };
+        let answer =
+            match wait_for_answer(worker, address, REPORT_TIMEOUT, pace.probe_interval(), sender.send(report)).await {
+                Ok(answer) => answer,
+                Err(status) => return status,
+            };
         pace.answered(answer.heartbeat_ns, answer.spread_ns);
         let heartbeat = pace.heartbeat();
         worker.facts.compare_clock(sent, UnixTime::from_ns(answer.now_ns));

@@ -177,6 +177,9 @@ table! {
     /// Keeps a copy of a service's volume on a second node. It takes over when the first one is lost: by itself, or
     /// after `skep volume recover`. That loses the last seconds of writes, and slows down database writes.
     VOLUME_STANDBY: Option<Failover> = "skep.volume.standby", on [Volume];
+    /// The greatest replication lag at which the standby takes over by itself. A copy that is further behind waits for
+    /// `skep volume recover`. Without this label, the limit is one minute. A lag of five seconds is always accepted.
+    VOLUME_STANDBY_MAX_LAG: Option<Period> = "skep.volume.standby.max-lag", on [Volume], needs VOLUME_STANDBY;
     /// The repository for backups of the volume: the path of a directory, or `s3://BUCKET/PATH`.
     BACKUP_TARGET: Option<String> = "skep.backup.target", on [Volume];
     /// When backups start. Without a schedule, they are made only on request.

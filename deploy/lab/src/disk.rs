@@ -106,11 +106,16 @@ impl Lab {
 
     /// Kills a node as a power failure does: its data disk loses everything that was not synced.
     pub fn cut_power(&self, node: &str) -> Result<()> {
-        self.resume_disk(node)?;
         // The disk stops first, because the end of the machine unmounts it, which would write its cache.
-        skep_net_kernel::disk::shut_down(File::open(self.disk(node)?)?.as_fd())
-            .with_context(|| format!("the disk of {node} can't be stopped"))?;
+        self.fail_disk(node)?;
         self.kill(node)
+    }
+
+    /// Makes a node's data disk return I/O errors while the node runs on. It works again after [`Lab::kill`].
+    pub fn fail_disk(&self, node: &str) -> Result<()> {
+        self.resume_disk(node)?;
+        skep_net_kernel::disk::shut_down(File::open(self.disk(node)?)?.as_fd())
+            .with_context(|| format!("the disk of {node} can't be stopped"))
     }
 
     /// The data disk of a node that is on, as the host reaches it.

@@ -370,6 +370,11 @@ pub fn reported_until<'a>(nodes: impl Iterator<Item = &'a Arc<Node>>, inputs: &I
     now - inputs.now.since(oldest.unwrap_or(inputs.now))
 }
 
+/// Whether the daemon of a node sends its heartbeats.
+pub fn is_reachable(node: &Node) -> bool {
+    node_state(node) == NodeState::Ready && !is_silent(node)
+}
+
 /// Whether a node is slow or disconnected: it keeps its tasks, but does not report their ends.
 pub fn is_silent(node: &Node) -> bool {
     node_state(node) == NodeState::Disconnected || node_state(node) == NodeState::Ready && host_reachable(node)

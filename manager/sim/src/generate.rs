@@ -57,6 +57,10 @@ pub enum Feature {
     Pauses,
     FloatingIp,
     Paths,
+    DiskFailures,
+    Backlogs,
+    Blackouts,
+    Switchovers,
 }
 
 /// Templates by the feature that enables them. `a|b` is one of the alternatives, `;` separates lines, and words in
@@ -163,6 +167,12 @@ const STEPS: &Templates = &[
     (Feature::Pauses, "pause-daemon NODE;PAUSE;repair NODE|pause-machine NODE;PAUSE;repair NODE|pause-daemon NODE"),
     (Feature::Standbys, "run 15s;LOSS primary:ledger;run 35s|run 15s;LOSS primary:ledger;PAUSE;repair primary:ledger"),
     (Feature::Standbys, "run 15s;LOSS primary:ledger;run 95s|run 15s;LOSS standby:ledger;run 80s"),
+    (Feature::DiskFailures, "run 15s;fail-disk primary:ledger;run 40s|fail-disk NODE;PAUSE;repair NODE"),
+    (Feature::DiskFailures, "run 15s;fail-disk standby:ledger;PAUSE|run 15s;fail-disk primary:ledger;PAUSE"),
+    (Feature::Backlogs, "run 15s;backlog primary:ledger 2m;PAUSE;LOSS primary:ledger;run 35s"),
+    (Feature::Blackouts, "run 15s;LAG;BLACKOUT;run 65s;repair standby:ledger;run 35s"),
+    (Feature::Switchovers, "run 15s;drain primary:ledger;run 35s|run 15s;drain primary:ledger;PAUSE"),
+    (Feature::LostVolumes, "run 15s;lose-volumes primary:ledger;run 35s"),
     (Feature::FloatingIp, "nodes 1|partition NODE;PAUSE;repair NODE|lose-peers NODE;PAUSE|power-off NODE;run 30s"),
     (Feature::Paths, "block NODE PEER;run 20s|flap NODE PEER;run 1m|block NODE PEER;PAUSE;unblock NODE PEER;run 80s"),
     (Feature::Elections, "elect"),
@@ -201,6 +211,10 @@ impl Generator {
         let need_volumes = [Feature::Moves, Feature::LostVolumes, Feature::Snapshots, Feature::ChangedData];
         if features.iter().any(|feature| need_volumes.contains(feature)) {
             features.push(Feature::Volumes);
+        }
+        let need_standbys = [Feature::Backlogs, Feature::Blackouts, Feature::Switchovers];
+        if !features.contains(&Feature::Standbys) {
+            features.retain(|feature| !need_standbys.contains(feature));
         }
         features.retain(|feature| allowed.contains(feature));
         // If both the managers and a disk lose their memory, nothing can notice that data is missing.
@@ -249,6 +263,8 @@ impl Generator {
                     self.expand("schedule=skip|schedule=allow|schedule=replace|schedule=skip run-timeout=80s")
                 }
                 "LOSS" => self.expand("power-off|partition|stop-daemon"),
+                "LAG" => self.expand("run 1s|run 1s|backlog primary:ledger 3m;run 90s"),
+                "BLACKOUT" => "power-off primary:ledger;power-off standby:ledger".to_owned(),
                 "PAUSE" => self.expand(PAUSES),
                 "LATENCY" => self.expand("5ms|40ms|40ms|200ms|200ms|1s|3s"),
                 // A standby's margin of one second in 15 is enough for a difference of 6 %.

@@ -62,6 +62,10 @@ pub struct StandbyLedger {
     pub is_revoked: bool,
     epoch: i64,
     granted: Moment,
+    /// Unlike `granted`, this may be from before the start of the daemon. It only measures the lag.
+    last_grant: UnixTime,
+    /// The `last_grant` that the next daemon would find.
+    pub stored_grant: UnixTime,
     /// The copy has all writes before this time.
     content: Option<UnixTime>,
     current_until: Duration,
@@ -69,14 +73,24 @@ pub struct StandbyLedger {
 
 impl StandbyLedger {
     /// For a daemon that has just learned of the copy. The one before it may have granted a lease until now.
-    pub fn new(is_revoked: bool, content: Option<UnixTime>, now: Moment) -> Self {
-        Self { is_revoked, epoch: 0, granted: now, content, current_until: Duration::ZERO }
+    /// `stored_grant`: see [`StandbyLedger::grant_to_store`].
+    pub fn new(is_revoked: bool, content: Option<UnixTime>, stored_grant: Option<UnixTime>, now: Moment) -> Self {
+        let last_grant = stored_grant.max(content).unwrap_or(now.unix);
+        let current_until = Duration::ZERO;
+        Self { is_revoked, epoch: 0, granted: now, last_grant, stored_grant: last_grant, content, current_until }
+    }
+
+    /// The time of the last grant, if the disk should get it now. The primary writes nothing while its standby is off,
+    /// so after a blackout the lag ends there. While the copy is current, the time of its content is close enough.
+    pub fn grant_to_store(&self) -> Option<UnixTime> {
+        let known = self.stored_grant.max(self.content?);
+        (self.last_grant > known + CURRENT).then_some(self.last_grant)
     }
 
     /// Answers a request of the primary.
     pub fn grant(&mut self, epoch: i64, now: Moment) -> bool {
         if !self.is_revoked {
-            (self.epoch, self.granted) = (epoch, now);
+            (self.epoch, self.granted, self.last_grant) = (epoch, now, now.unix);
         }
         !self.is_revoked
     }
@@ -111,8 +125,9 @@ impl StandbyLedger {
             is_current,
             content_ns: if is_current { content_ns - content_ns % duration_ns(REPORT_INTERVAL) } else { content_ns },
             epoch: self.epoch,
-            silent_ns: if is_silent { self.granted.unix.as_ns() } else { 0 },
+            silent_ns: if is_silent { self.last_grant.as_ns() } else { 0 },
             error: if is_current { String::new() } else { error.to_owned() },
+            missing_image: None,
         }
     }
 }

@@ -68,6 +68,11 @@ impl Facts {
         });
     }
 
+    /// Reads the facts, except for their faults. `read` must not block.
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&NodeFacts) -> T) -> T {
+        read(&self.0.borrow().facts)
+    }
+
     /// Waits until the managers have stored the facts as they are now, or have answered that they store none because of
     /// their version. The caller sets the deadline.
     pub async fn delivered(&self) {

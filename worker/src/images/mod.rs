@@ -291,7 +291,7 @@ impl Images {
     }
 
     /// An image that has lost a layer counts as missing, so that a transfer repairs it before an update stops a task.
-    async fn has(&self, name: &str) -> bool {
+    pub(crate) async fn has(&self, name: &str) -> bool {
         let (store, name) = (Arc::clone(self.registries.store()), name.to_owned());
         let is_complete = move || store.resolve(by_source(&name)).and_then(|image| store.layers(&image.id)).is_ok();
         tokio::task::spawn_blocking(is_complete).await.unwrap_or_default()

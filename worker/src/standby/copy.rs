@@ -7,13 +7,17 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use skep_engine::{StandbyStore, VolumeSnapshot};
 use skep_lifecycle::standby::StandbyLedger;
-use skep_proto::v1::{LostWrites, SnapshotRequest, StandbyOrder, TreePiece};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{
+    ContainerSpec, LostWrites, MissingImage, SnapshotRequest, StandbyOrder, StandbyReport, TreePiece,
+};
 use skep_transfer::TreeReceiver;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Streaming;
 
-use super::{Standbys, now, source};
+use super::{Standbys, now, orders_in, source};
+use crate::assignments::Assignments;
 use crate::transfer::{Error, TransferPeer, describe, next_piece};
 
 /// The time between two requests for a snapshot, and between two checks of the report.
@@ -40,6 +44,7 @@ pub(crate) struct StandbyCopy {
     store: StandbyStore,
     ledger: Mutex<StandbyLedger>,
     error: Mutex<String>,
+    missing_image: Mutex<Option<MissingImage>>,
     /// Held during a pass.
     progress: tokio::sync::Mutex<CopyProgress>,
 }
@@ -57,14 +62,22 @@ struct CopyProgress {
 /// Keeps a copy up to date, until it is aborted.
 pub(super) async fn follow(standbys: Arc<Standbys>, id: String) {
     let store = standbys.engine.volumes().standby(&id);
-    let load = move || (store.complete_copy(), store.is_revoked(), store);
-    let Ok((complete, is_revoked, store)) = spawn_blocking(load).await else { return };
-    let ledger = StandbyLedger::new(is_revoked, complete.map(|(_, time)| time.into()), now()).into();
+    let load = move || (store.complete_copy(), store.grant_time(), store.is_revoked(), store);
+    let Ok((complete, grant_time, is_revoked, store)) = spawn_blocking(load).await else { return };
+    let content_time = complete.map(|(_, time)| time.into());
+    let ledger = StandbyLedger::new(is_revoked, content_time, grant_time.map(Into::into), now()).into();
     let progress = CopyProgress { base: complete.map_or(0, |(number, _)| number), ..CopyProgress::default() }.into();
-    let copy = Arc::new(StandbyCopy { id: id.clone(), store, ledger, error: Mutex::default(), progress });
+    let (error, missing_image) = Default::default();
+    let copy = Arc::new(StandbyCopy { id: id.clone(), store, ledger, error, missing_image, progress });
     standbys.copies.lock().insert(id, Arc::clone(&copy));
     let standbys = &*standbys;
-    tokio::join!(copy.pull(standbys), copy.report(standbys), copy.compare(standbys), copy.fetch_images(standbys));
+    tokio::join!(
+        copy.pull(standbys),
+        copy.report(standbys),
+        copy.store_grants(),
+        copy.compare(standbys),
+        copy.fetch_images(standbys)
+    );
 }
 
 impl StandbyCopy {
@@ -98,6 +111,7 @@ impl StandbyCopy {
                 }
             }
             let report = self.ledger.lock().report(&order, &self.error.lock(), now());
+            let report = StandbyReport { missing_image: self.missing_image.lock().clone(), ..report };
             if reported.as_ref() != Some(&report) {
                 standbys.report(|facts| {
                     facts.copies.retain(|other| other.id != self.id);
@@ -106,6 +120,19 @@ impl StandbyCopy {
             }
             if let Ok(Err(_)) = timeout(PASS_INTERVAL, assigned.changed()).await {
                 return;
+            }
+        }
+    }
+
+    /// Separate from the report, which must not wait for the disk.
+    async fn store_grants(&self) {
+        loop {
+            sleep(IDLE_INTERVAL).await;
+            let Some(time) = self.ledger.lock().grant_to_store() else { continue };
+            let (store, wall_time) = (self.store.clone(), SystemTime::UNIX_EPOCH + time.since(UnixTime::EPOCH));
+            match spawn_blocking(move || store.set_grant_time(wall_time)).await {
+                Ok(Ok(())) => self.ledger.lock().stored_grant = time,
+                error => tracing::debug!(?error, "the time of the last lease can't be stored"),
             }
         }
     }
@@ -225,24 +252,41 @@ impl StandbyCopy {
         }
     }
 
+    /// Keeps the images of the users on this node, also after a prune.
     async fn fetch_images(&self, standbys: &Standbys) {
-        let mut fetched = Vec::new();
+        let mut assigned = standbys.assigned.clone();
         while let Some(StandbyOrder { images, .. }) = self.order(standbys) {
-            fetched.retain(|image| images.contains(image));
-            let mut pause = IMAGE_INTERVAL;
-            for image in images {
-                if !fetched.contains(&image) {
-                    match standbys.images.ensure(&image).await {
-                        Ok(_) => fetched.push(image),
-                        Err(error) => {
-                            tracing::warn!(image = image.image, %error, "the standby can't get an image in advance");
-                            pause = MAX_BACKOFF;
-                        }
-                    }
-                }
+            let has_other_images = |assignments: &Arc<Assignments>| {
+                !orders_in(assignments).incoming.iter().any(|order| order.id == self.id && order.images == images)
+            };
+            let fetch = async {
+                let has_all = self.fetch_missing(standbys, &images).await;
+                sleep(if has_all { IMAGE_INTERVAL } else { MAX_BACKOFF }).await;
+            };
+            tokio::select! {
+                () = fetch => {}
+                is_open = async { assigned.wait_for(has_other_images).await.is_ok() } => if !is_open { return },
             }
-            sleep(pause).await;
         }
+    }
+
+    /// Pulls the images that this node lacks, and reports them meanwhile. Returns whether it has all of them.
+    async fn fetch_missing(&self, standbys: &Standbys, images: &[ContainerSpec]) -> bool {
+        let mut failed = None;
+        for image in images {
+            if standbys.images.has(&skep_proto::image::pinned(image)).await {
+                continue;
+            }
+            let name = image.image.clone();
+            self.missing_image.lock().get_or_insert_with(|| MissingImage { name: name.clone(), error: String::new() });
+            if let Err(error) = standbys.images.ensure(image).await {
+                tracing::warn!(image = name, %error, "the standby can't pull an image in advance");
+                failed = Some(MissingImage { name, error: describe(&error) });
+            }
+        }
+        let has_all = failed.is_none();
+        *self.missing_image.lock() = failed;
+        has_all
     }
 }
 

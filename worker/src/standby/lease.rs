@@ -54,6 +54,14 @@ impl Standbys {
         }
     }
 
+    /// Whether the manager at this address is also a standby that has stopped granting leases to this node.
+    pub(crate) fn is_silent_standby(&self, manager_address: &str) -> bool {
+        let unanswered = self.facts.read(|facts| facts.standby.as_ref().map(|facts| facts.unanswered_epochs.clone()));
+        let mut orders = self.orders().outgoing;
+        orders.retain(|order| order.peer_manager_address == manager_address);
+        orders.iter().any(|order| unanswered.iter().flatten().any(|epoch| *epoch == order.epoch))
+    }
+
     fn lease_changes(&self, assignments: &Assignments, orders: &[StandbyOrder]) -> LeaseChanges {
         let Some(node) = assignments.node().filter(|_| assignments.is_confirmed()) else { return LeaseChanges::new() };
         let mut epochs = self.engine.volumes().lease_epochs();

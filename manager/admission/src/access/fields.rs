@@ -56,6 +56,7 @@ const LABELS: &[&str] = &[
     labels::CPUSET_CPUS.name,
     labels::VOLUME_SHARED.name,
     labels::VOLUME_STANDBY.name,
+    labels::VOLUME_STANDBY_MAX_LAG.name,
     // These commands run only in a container whose mount has them. That does not hold for `after`, which outlives it.
     labels::BACKUP_ARCHIVE.name,
     labels::BACKUP_DUMP.name,

@@ -3,13 +3,13 @@
 use skep_common::text;
 use skep_domain::facts::subject;
 use skep_domain::volumes::moves::{MAX_MOVES, MAX_VOLUMES};
-use skep_proto::formats::DISK_CONSUMERS;
+use skep_proto::formats::{DISK_CONSUMERS, STANDBY_IMAGES};
 use skep_proto::id::{NodeId, ServiceId, TaskId, is_container_id};
 use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{
     BackupFault, CertificateFault, ClockFault, DiskConsumer, DiskConsumerKind, DiskFault, DiskState, FirewallFault,
-    FloatingReport, ImageAnswer, ImageFault, LimitFault, LostWrites, MemoryFault, MoveFacts, MoveReport, NetworkFault,
-    NodeFacts, NodeFault, OverlayFault, RequestFault, RouterFault, StandbyFacts, StandbyReport,
+    FloatingReport, ImageAnswer, ImageFault, LimitFault, LostWrites, MemoryFault, MissingImage, MoveFacts, MoveReport,
+    NetworkFault, NodeFacts, NodeFault, OverlayFault, RequestFault, RouterFault, StandbyFacts, StandbyReport,
 };
 
 use super::checked::{MAX_NAME_CHARS, Reporter, error_status};
@@ -117,10 +117,16 @@ fn checked_moves(MoveFacts { reports, frozen_volumes }: MoveFacts, source: &Repo
     }
 }
 
-/// Only the reports of the two nodes of a standby copy are read. Neither can cause a failover from a node that answers.
+/// Only the reports of the two nodes of a standby copy are read. The standby can't cause a failover from a healthy node.
 fn checked_standby(facts: StandbyFacts, source: &Reporter<'_>) -> StandbyFacts {
     let StandbyFacts { unsupported, copies, mut unanswered_epochs } = facts;
-    let check = |StandbyReport { id, is_current, content_ns, epoch, silent_ns, error }| StandbyReport {
+    let can_store_images = source.state.cluster().is_none_or(|cluster| cluster.wire_version >= STANDBY_IMAGES);
+    let check_image = |MissingImage { name, error }| MissingImage {
+        name: text::line(&name, MAX_NAME_CHARS),
+        error: text::line(&error, MAX_FAULT_CHARS),
+    };
+    let check = |StandbyReport { id, is_current, content_ns, epoch, silent_ns, error, missing_image }| StandbyReport {
+        missing_image: missing_image.filter(|_| can_store_images).map(check_image),
         id: text::line(&id, MAX_NAME_CHARS),
         is_current,
         content_ns: past(content_ns, source.now),

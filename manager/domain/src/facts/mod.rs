@@ -15,7 +15,7 @@ use skep_proto::v1::{Action, Node, NodeFacts, NodeFault};
 use skep_state::State;
 
 pub use taint::{Taint, taint, taint_of};
-pub use taint::{is_stuck, prevents_starts};
+pub use taint::{has_failed_disk, is_stuck, prevents_starts};
 pub use tasks::{FailedRequests, are_credible, failed_requests, has_memory_kill};
 
 /// What the managers know about the facts of a node.

@@ -93,6 +93,15 @@ pub fn taint(state: &State, node_id: &NodeId) -> Option<Taint> {
     worst(state.node_facts(NodeFactsId::new(node_id.as_str()))?.as_ref())
 }
 
+/// Whether the data directory of a node, or the file system of one of its volumes, returns errors or does not respond.
+pub fn has_failed_disk(state: &State, node_id: &NodeId, volume: &str) -> bool {
+    let Some(facts) = state.node_facts(NodeFactsId::new(node_id.as_str())) else { return false };
+    facts.faults.iter().any(|fault| {
+        let Some(Kind::Disk(disk)) = &fault.kind else { return false };
+        (disk.volume.is_empty() || disk.volume == volume) && disk.state() >= DiskState::Failed
+    })
+}
+
 /// The worst taint of a node with these facts.
 fn worst(facts: &NodeFacts) -> Option<Taint> {
     facts.faults.iter().filter_map(taint_of).max()

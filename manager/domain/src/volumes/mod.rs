@@ -38,6 +38,7 @@ pub mod move_error;
 pub mod moves;
 pub mod outage;
 pub mod pair;
+pub mod primary;
 mod records;
 mod reports;
 mod restore;
@@ -103,9 +104,10 @@ fn tasks_with<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {
     state.tasks_of_node(volume.node_id()).filter(mounts).collect()
 }
 
-/// Whether a volume is missing, or its node is down.
+/// Whether a volume is missing, its disk has failed, or its node is down.
 pub fn is_unavailable(state: &State, volume: &Volume) -> bool {
     state_of(state, volume) == VolumeState::Missing
+        || crate::facts::has_failed_disk(state, volume.node_id(), volume.name())
         || state.node(volume.node_id()).is_none_or(|node| crate::nodes::node_state(&node) == NodeState::Down)
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_common::labels::Failover;
+use skep_common::labels::{Failover, VOLUME_STANDBY_MAX_LAG};
 use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
@@ -12,11 +12,13 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 
-use crate::nodes::{is_silent, node_name, node_state};
+use crate::facts::has_failed_disk;
+use crate::nodes::{is_reachable, node_name, node_state};
+use crate::volumes::primary::{self, PrimaryFault};
 use crate::volumes::{copy_on, users};
 
 /// A copy that lags further behind its primary takes over only if the user says so.
-const MAX_LAG: Duration = Duration::from_secs(60);
+const DEFAULT_MAX_LAG: Duration = Duration::from_secs(60);
 /// The age of a current copy, and the time until the managers learn that it is no longer current.
 const NOTICE_TIME: Duration = Duration::from_secs(10);
 
@@ -122,9 +124,24 @@ impl<'a> Pair<'a> {
         (self.report.silent_ns != 0).then(|| UnixTime::from_ns(self.report.silent_ns))
     }
 
-    /// Whether the copy lacks little of what the primary can have written.
-    pub fn is_recent(&self, now: UnixTime) -> bool {
-        self.is_current() || self.content_at().is_some_and(|at| self.silent_since().unwrap_or(now).since(at) <= MAX_LAG)
+    /// How far the copy is behind the primary, or was when that last asked for a lease. Zero while it is current.
+    /// `None`: it is not complete.
+    pub fn lag(&self, now: UnixTime) -> Option<Duration> {
+        if self.is_current() {
+            return Some(Duration::ZERO);
+        }
+        Some(self.silent_since().unwrap_or(now).since(self.content_at()?))
+    }
+
+    /// The greatest [lag](Self::lag) at which the copy takes over without a command.
+    pub fn max_lag(&self) -> Duration {
+        let limits = self.volumes.iter().filter_map(|volume| VOLUME_STANDBY_MAX_LAG.read(&volume.labels));
+        limits.map(|limit| limit.0).min().unwrap_or(DEFAULT_MAX_LAG)
+    }
+
+    /// Why the primary can't serve the volumes. `None`: it can.
+    pub fn primary_fault(&self) -> Option<PrimaryFault> {
+        primary::fault(self.state, self.primary_id(), self.volumes.iter().copied())
     }
 
     /// Whether the primary needs a lease for all of the volumes, which makes an automatic failover safe.
@@ -149,9 +166,10 @@ impl<'a> Pair<'a> {
     /// standby, a dead primary and a broken connection look the same.
     pub fn with_next_epoch(&self, now: UnixTime) -> Standby {
         let Standby { epoch, is_fenced, .. } = *self.standby;
+        // A standby with a failed disk can't record its lag, and would not know it after a reboot.
+        let can_take_over = self.keeps_quorum() && !has_failed_disk(self.state, NodeId::new(&self.standby.node_id), "");
         // The loss of the primary must not end its epoch.
-        let is_useful =
-            self.keeps_quorum() || epoch != 0 && !self.primary().is_some_and(|primary| is_reachable(&primary));
+        let is_useful = can_take_over || epoch != 0 && self.primary_fault().is_some();
         let is_wanted = failover_of(self.volumes.iter().copied()) == Some(Failover::Auto) && is_useful;
         let complains = facts(self.state, self.primary_id(), |facts| facts.unanswered_epochs.contains(&epoch));
         let (epoch, is_fenced) = match epoch {
@@ -191,11 +209,6 @@ pub fn was_killed_by_fence(state: &State, task: &Task) -> bool {
         let former = Volume { node_id: task.node_id.clone(), ..Volume::clone(volume) };
         users(state, &former).iter().any(|user| user.id == task.id)
     })
-}
-
-/// Whether the daemon of a node sends its heartbeats.
-pub fn is_reachable(node: &Node) -> bool {
-    node_state(node) == NodeState::Ready && !is_silent(node)
 }
 
 /// Whether the managers that are not down are a quorum without this node.

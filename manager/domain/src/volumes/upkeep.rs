@@ -1,7 +1,7 @@
 //! Derives the fields of a volume from the services that mount it and from the reports of its node, and decides when it
 //! ends.
 
-use skep_common::labels::{BackupPlan, VOLUME_STANDBY};
+use skep_common::labels::{BackupPlan, VOLUME_STANDBY, VOLUME_STANDBY_MAX_LAG};
 use skep_proto::id::{ServiceId, VolumeId};
 use skep_proto::v1::{NodeVolumes, Task, TaskState, Volume, VolumeFacts, VolumeKind};
 use skep_state::State;
@@ -114,5 +114,9 @@ fn take_labels(state: &State, volume: &mut Volume, users: &[Mounter<'_>], has_sa
     // One service that asks for a standby is enough.
     if let Some(failover) = users.iter().filter_map(|user| user.mount.wanted_failover()).max() {
         VOLUME_STANDBY.set(&mut volume.labels, failover);
+    }
+    let max_lags = users.iter().filter_map(|user| VOLUME_STANDBY_MAX_LAG.read(&user.mount.volume.as_ref()?.labels));
+    if let Some(strictest) = max_lags.min_by_key(|max_lag| max_lag.0) {
+        VOLUME_STANDBY_MAX_LAG.set(&mut volume.labels, strictest);
     }
 }

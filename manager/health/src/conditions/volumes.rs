@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_domain::facts::has_failed_disk;
 use skep_domain::volumes::{Mounters, VolumeProblem, divided, is_of_global, left_behind, problems};
 use skep_plan::standby::{self, Unprotected};
 use skep_proto::id::{NodeId, OwnedNodeId};
@@ -70,14 +71,14 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
                 let message = format!("volume {} on {} {predicate}", volume.id, node.name());
                 Finding::new(&subjects::volume(state, &volume.id), kind, message)
             };
-            if node.status().state() == NodeState::Down {
+            if node.status().state() == NodeState::Down || has_failed_disk(state, node.id(), &volume.id) {
                 let hint = match volume.moving.as_ref().is_some_and(|record| record.is_failover) {
                     true => "wait for the failover to its standby".to_owned(),
                     false => format!("skep volume recover {}", volume.id),
                 };
                 findings.add(finding(ConditionKind::Unavailable, "is unavailable").caused_by(obstacle).hint(hint));
-            }
-            if let Some((cause, _)) = nodes.dangers(node.id()).iter().find(|(_, danger)| *danger == Danger::Disk) {
+            } else if let Some((cause, _)) = nodes.dangers(node.id()).iter().find(|(_, danger)| *danger == Danger::Disk)
+            {
                 findings.add(finding(ConditionKind::AtRisk, "is not writable").caused_by(Some(*cause)));
             }
             let of_move = last_move(state, volume, now, finding).map(|found| findings.add(found));
@@ -111,7 +112,7 @@ fn unprotected(state: &State, now: UnixTime, nodes: &NodeCauses, findings: &mut 
         let found = Finding::new(&subjects::volume(state, &volume.id), ConditionKind::Unprotected, message);
         let has_failed = volume.last_move.as_ref().is_some_and(|last| last.phase() != MovePhase::Done);
         findings.add(match unprotected {
-            Unprotected::Incomplete(_) | Unprotected::Unfenced(_) => found.notice(),
+            Unprotected::Incomplete(_) | Unprotected::Unfenced(_) | Unprotected::Pulling(..) => found.notice(),
             Unprotected::Unconverted if !has_failed => found.notice(),
             Unprotected::Away(_) => found
                 .caused_by(volume.standby.as_ref().and_then(|standby| nodes.obstacle(NodeId::new(&standby.node_id)))),

@@ -28,6 +28,8 @@ enum Family {
     Tasks,
     Disk,
     Certificate,
+    /// Each failover loses writes, so each is announced. This is its time.
+    Failover(i64),
     Single(Kind),
 }
 
@@ -40,6 +42,7 @@ impl Topic {
             Kind::Unhealthy | Kind::Unplaced | Kind::UpdatePaused => Family::Tasks,
             Kind::DiskLow | Kind::DiskFull | Kind::DiskHangs | Kind::DiskError => Family::Disk,
             Kind::NoCertificate | Kind::CertificateExpires | Kind::CertificateExpired => Family::Certificate,
+            Kind::FailedOver => Family::Failover(condition.since_ns),
             kind => Family::Single(kind),
         };
         Self { subject: condition.subject().kind(), id: condition.subject().id.clone(), family }

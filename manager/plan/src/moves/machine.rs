@@ -40,8 +40,8 @@ pub(super) struct Party {
 pub(super) struct MoveSituation {
     pub(super) source: Party,
     pub(super) target: Party,
-    /// The daemon of the source sends its heartbeats.
-    pub(super) is_source_reachable: bool,
+    /// The source could serve the volumes, so they need no failover.
+    pub(super) is_source_healthy: bool,
     /// The move has ended for none of its volumes.
     pub(super) has_all_volumes: bool,
     /// The name of a task that mounts a volume and has not ended.
@@ -95,7 +95,7 @@ impl MoveStep<'_> {
         if !self.known.has_all_volumes {
             return Err(MoveFailure("the move of a related volume ended".to_owned()));
         }
-        if record.is_failover && self.known.is_source_reachable {
+        if record.is_failover && self.known.is_source_healthy {
             return Ok(self.to(self.in_phase(MovePhase::Cancelled)));
         }
         let is_complete = target.report.completed_pass == record.pass;
@@ -245,7 +245,7 @@ mod tests {
             known: MoveSituation {
                 source,
                 target,
-                is_source_reachable: true,
+                is_source_healthy: true,
                 has_all_volumes: true,
                 user,
                 stop_grace,

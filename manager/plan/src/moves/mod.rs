@@ -34,8 +34,7 @@ use skep_domain::defaults;
 use skep_domain::nodes::{node_name, node_state};
 use skep_domain::round::draft::Draft;
 use skep_domain::volumes::moves::{ActiveMove, active, report, with_record};
-use skep_domain::volumes::pair::is_reachable;
-use skep_domain::volumes::{self, Mounters};
+use skep_domain::volumes::{self, Mounters, primary};
 use skep_proto::id::NodeId;
 use skep_proto::v1::{MovePhase, NodeChange, Task, Volume, VolumeMove};
 use skep_state::State;
@@ -45,7 +44,7 @@ use machine::{MoveSituation, Party, Transition};
 pub use orders::orders;
 pub(crate) use orders::{affected_nodes, needs_image, next_images};
 pub use request::{MoveMode, cancel, start};
-pub(crate) use request::{for_group, new_record, obstacle, require_place};
+pub(crate) use request::{for_group, new_record, obstacle, require_place_after_loss};
 pub use views::{find, view, view_at};
 
 /// Advances all moves by one step. There are few, so no changes are tracked.
@@ -90,12 +89,11 @@ fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> Mo
         report: report(state, node_id, &active.record.id),
     };
     let services = users.iter().filter_map(|task| state.service(task.service_id()));
+    let volumes = active.volumes.iter().map(|volume| volume.as_ref());
     MoveSituation {
         source: party(&active.record.source_node_id),
         target: party(&active.record.target_node_id),
-        is_source_reachable: state
-            .node(NodeId::new(&active.record.source_node_id))
-            .is_some_and(|source| is_reachable(&source)),
+        is_source_healthy: primary::fault(state, &active.record.source_node_id, volumes).is_none(),
         has_all_volumes: active.volumes.len() == active.record.volumes.len(),
         user: users.first().map(|task| task.name.clone()),
         stop_grace: services.map(|service| defaults::stop_grace(&service)).max().unwrap_or_default(),

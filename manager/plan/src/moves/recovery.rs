@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use skep_common::Hinted;
 use skep_common::labels::BackupPlan;
+use skep_domain::facts::has_failed_disk;
 use skep_domain::nodes::{node_name, node_state};
 use skep_domain::volumes::group::{VolumeGroup, locate};
 use skep_domain::volumes::move_error::MoveError;
@@ -394,7 +395,10 @@ fn newest(
 ) -> Result<CandidateCopy, Hinted> {
     let name = &volume.id;
     let backups = repositories.iter().filter_map(|repository| last_snapshot(volume, repository));
-    let is_ready = |id: &str| state.node(NodeId::new(id)).is_some_and(|node| node_state(&node) == NodeState::Ready);
+    let is_ready = |id: &str| {
+        let node = state.node(NodeId::new(id)).filter(|node| node_state(node) == NodeState::Ready);
+        node.is_some_and(|node| !has_failed_disk(state, node.id(), name))
+    };
     let (usable, away): (Vec<_>, Vec<_>) =
         on_nodes(state, volume).into_iter().partition(|copy| copy.node_id().is_some_and(is_ready));
     let best = backups.chain(usable.iter().cloned()).max_by_key(|copy| copy.content_ns);

@@ -261,12 +261,28 @@ fn require_no_job(state: &State, volume: &Volume) -> Result<(), MoveError> {
         .map_or(Ok(()), |job| Err(MoveError::JobRuns(job.name().to_owned())))
 }
 
-pub(crate) fn require_place(state: &State, group: &VolumeGroup, target_id: &str) -> Result<(), MoveError> {
+/// Checks that the services of volumes can run on a node.
+fn require_place(state: &State, group: &VolumeGroup, target_id: &str) -> Result<(), MoveError> {
+    require_vacancy(state, Vacancies::of(state, &group.slots()), group, target_id)
+}
+
+/// Like [`require_place`], if the node of the volumes were lost now. Its other volumes would need room too.
+pub(crate) fn require_place_after_loss(state: &State, group: &VolumeGroup, pair: &Pair<'_>) -> Result<(), MoveError> {
+    let vacancies = Vacancies::after_loss(state, &group.slots(), NodeId::new(pair.primary_id()));
+    require_vacancy(state, vacancies, group, &pair.standby.node_id)
+}
+
+fn require_vacancy(
+    state: &State,
+    mut vacancies: Vacancies<'_>,
+    group: &VolumeGroup,
+    target_id: &str,
+) -> Result<(), MoveError> {
     let mut slots = group.slots();
     let runs_there =
         |id, slot| state.tasks_of_slot(id, slot).any(|task| task.node_id == target_id && task.occupies_node());
     slots.retain(|(service, slot)| !runs_there(service.id(), *slot));
-    match Vacancies::of(state, &group.slots()).take(&slots, |node| node.id == target_id) {
+    match vacancies.take(&slots, |node| node.id == target_id) {
         Ok(_) => Ok(()),
         Err(NoVacancy { service, reason }) => {
             Err(MoveError::NoPlace { service, node: node_name(state, target_id), reason })

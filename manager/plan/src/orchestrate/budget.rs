@@ -29,12 +29,11 @@
 use std::time::Duration;
 
 use skep_domain::crash_loop;
-use skep_domain::nodes::is_lost;
+use skep_domain::nodes::{is_lost, is_reachable};
 use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::slots::{Slot, SlotState, Slots, is_live};
 use skep_domain::services::target::Target;
 use skep_domain::verification::{self, is_available};
-use skep_domain::volumes::pair::is_reachable;
 use skep_proto::id::TaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, ReplacementCause, ReplacementOrder, Task, Wait};

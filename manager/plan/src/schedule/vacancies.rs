@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use skep_domain::allocate::{networks_of, shortage};
 use skep_domain::volumes::{Mounters, VolumeAffinity};
-use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId, VolumeId};
+use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::{NetworkAttachmentConfig, Node, PortConfig, Resources, Service, Task, Wait};
 use skep_state::State;
 
-use super::arrivals::arrivals;
+use super::arrivals::{Arrival, arrivals};
 use super::group::{Group, group_of, next_task, next_task_after_move};
 use super::table::{Booking, Bookings, NodeTable, fits_without};
 use super::{data, explain};
@@ -33,6 +33,11 @@ impl<'v> Vacancies<'v> {
     /// The room that moves and restarts keep counts as taken, unless it is for one of the slots `own`.
     pub(crate) fn of(view: &'v State, own: &[(&Service, u64)]) -> Self {
         Self { view, table: booked_table(view, own) }
+    }
+
+    /// Like [`Self::of`], if the standbys had to take over all volumes of the node `lost`.
+    pub(crate) fn after_loss(view: &'v State, own: &[(&Service, u64)], lost: &NodeId) -> Self {
+        Self { view, table: table_with(view, arrivals(view, Some(lost)), own) }
     }
 
     /// Chooses the allowed node with the fewest tasks, and reserves capacity there for the next tasks of these slots.
@@ -90,17 +95,26 @@ impl<'v> Vacancies<'v> {
 
 /// The nodes as the scheduler sees them, without the bookings of some slots.
 pub(super) fn booked_table(view: &State, except: &[(&Service, u64)]) -> NodeTable {
+    table_with(view, arrivals(view, None), except)
+}
+
+fn table_with(view: &State, arrivals: Vec<Arrival<'_>>, except: &[(&Service, u64)]) -> NodeTable {
     let mut table = NodeTable::of(view);
-    let mut bookings = bookings_of_moves(view, except);
+    let mut bookings = bookings_of_arrivals(view, arrivals, except);
     bookings.extend(bookings_of_restarts(view, except));
     table.set_bookings(view, &bookings);
     table
 }
 
-/// The room that the targets of moves keep free, except for some slots. A task that does not fit beside the target's
-/// own tasks keeps nothing, because it would keep them from restarting. Those between two runs count too.
+/// The room that the targets of moves and failovers keep free, except for some slots.
 pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Bookings {
-    let (mut arrivals, mut bookings) = (arrivals(view), Bookings::new());
+    bookings_of_arrivals(view, arrivals(view, None), except)
+}
+
+/// A task that does not fit beside the target's own tasks keeps nothing, because it would keep them from restarting.
+/// Those between two runs count too.
+fn bookings_of_arrivals(view: &State, mut arrivals: Vec<Arrival<'_>>, except: &[(&Service, u64)]) -> Bookings {
+    let mut bookings = Bookings::new();
     if arrivals.is_empty() {
         return bookings;
     }

@@ -6,16 +6,19 @@ use std::time::Duration;
 
 use skep_common::labels::Failover;
 use skep_domain::facts::{Taint, taint};
-use skep_domain::nodes::is_unreachable;
+use skep_domain::nodes::is_reachable;
 use skep_domain::rollout::Rollout;
 use skep_domain::volumes::eligibility::{Ineligible, require_eligible};
 use skep_domain::volumes::group::VolumeGroup;
 use skep_domain::volumes::move_error::MoveError;
-use skep_domain::volumes::pair::{Pair, failover_of, is_reachable, unsupported_reason};
+use skep_domain::volumes::pair::{Pair, failover_of, unsupported_reason};
+use skep_domain::volumes::primary::{self, PrimaryFault};
 use skep_domain::volumes::{self, Consumer, Mounters};
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Availability, MovePhase, Node, Standby, Volume, VolumeFacts, VolumeMove, VolumeState};
+use skep_proto::v1::{
+    Availability, MissingImage, MovePhase, Node, Standby, Volume, VolumeFacts, VolumeMove, VolumeState,
+};
 use skep_state::State;
 
 use crate::moves;
@@ -28,6 +31,10 @@ const MAX_ABSENCE: Duration = Duration::from_secs(60);
 const COPY_BACKOFF: Duration = Duration::from_mins(10);
 /// The pause after a failover that has failed.
 const FAILOVER_BACKOFF: Duration = Duration::from_secs(2);
+/// The pause after a move from a drained primary that has failed. Its services are down meanwhile.
+const SWITCHOVER_BACKOFF: Duration = Duration::from_secs(10);
+/// With a greater lag, volumes count as unprotected.
+const LAG_WARNING: Duration = Duration::from_secs(10);
 
 /// What happens to a group now.
 pub(super) enum StandbyStep {
@@ -61,6 +68,14 @@ pub enum Unprotected {
     Incomplete(String),
     #[error("replication to {} is behind (last sync at {})", .0, volumes::utc(.1.as_ns()))]
     Behind(String, UnixTime),
+    #[error(
+        "its standby {0} is drained or paused, has a disk fault, or does not match the constraints of its services"
+    )]
+    Unsuitable(String),
+    #[error("its standby {0} is still pulling the image {1}")]
+    Pulling(String, String),
+    #[error("its standby {0} can't pull the image {1}: {2}")]
+    NoImage(String, String, String),
     #[error("an automatic failover needs three reachable managers")]
     FewManagers,
     #[error("its primary has no lease from {0} yet, so only a manual failover is possible")]
@@ -99,26 +114,46 @@ impl<'a> StandbyGroup<'a> {
     }
 
     pub(super) fn next(&self, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> StandbyStep {
-        let step = match self.state.node(self.first.node_id()).filter(|primary| is_reachable(primary)) {
-            _ if self.volumes().any(|volume| volume.moving.is_some()) => None,
-            None => self.fail_over(now, new_id),
-            // The copy may be the last data.
-            Some(_) if !self.is_intact() => None,
-            Some(primary) => match failover_of(self.volumes()).filter(|_| self.require_eligible().is_ok()) {
-                Some(_) if self.is_in_one_subvolume() => self.choose(now, new_id),
-                Some(_) => self.require_support(&primary).ok().and_then(|()| self.convert(&primary, now, new_id)),
-                None if self.copies().all(|copy| copy.subvolume.is_empty()) => Some(StandbyStep::Store(None)),
-                None if self.volumes().any(|volume| Pair::of(self.state, volume).is_some()) => {
-                    Some(StandbyStep::Store(Some(Standby::default())))
-                }
-                None => self.convert(&primary, now, new_id),
-            },
+        if self.volumes().any(|volume| volume.moving.is_some()) {
+            return StandbyStep::Wait(None);
+        }
+        let step = match primary::fault(self.state, &self.first.node_id, self.volumes()) {
+            Some(fault) => self.fail_over(fault, now, new_id),
+            None => self.maintain(now, new_id),
         };
         step.unwrap_or(StandbyStep::Wait(None))
     }
 
+    /// For volumes whose primary is healthy: adds, replaces or removes their standby.
+    fn maintain(&self, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
+        // Otherwise the copy may be the last data.
+        let primary = self.state.node(self.first.node_id()).filter(|_| self.is_intact())?;
+        let wants_standby = failover_of(self.volumes()).is_some() && self.require_eligible().is_ok();
+        if !wants_standby {
+            return self.remove_standby(&primary, now, new_id);
+        }
+        if !self.is_in_one_subvolume() {
+            self.require_support(&primary).ok()?;
+            return self.convert(&primary, now, new_id);
+        }
+        self.switch_over(&primary, now, new_id).or_else(|| self.choose(now, new_id))
+    }
+
+    /// Ends the copy, and then makes the volumes plain directories.
+    fn remove_standby(&self, primary: &Node, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
+        if self.copies().all(|copy| copy.subvolume.is_empty()) {
+            Some(StandbyStep::Store(None))
+        } else if self.volumes().any(|volume| Pair::of(self.state, volume).is_some()) {
+            Some(StandbyStep::Store(Some(Standby::default())))
+        } else {
+            self.convert(primary, now, new_id)
+        }
+    }
+
+    /// Forecasts the loss of the primary, with the checks that a failover would make.
+    ///
     /// # Errors
-    /// The volumes ask for a standby that would not take over now.
+    /// The volumes ask for a standby that would not take over now, or would lose more than ten seconds.
     pub fn require_protection(&self, now: UnixTime) -> Result<(), Unprotected> {
         let Some(failover) = failover_of(self.volumes()).filter(|_| self.is_intact()) else { return Ok(()) };
         self.require_eligible()?;
@@ -127,16 +162,20 @@ impl<'a> StandbyGroup<'a> {
             return Err(Unprotected::Unconverted);
         }
         let pair = self.pair().ok_or(Unprotected::NoNode)?;
-        let name = pair.standby_name();
-        match pair.content_at() {
-            _ if !pair.node().is_some_and(|node| is_reachable(&node)) => Err(Unprotected::Away(name)),
-            _ if !pair.report.error.is_empty() => Err(Unprotected::Failing(name, pair.report.error.clone())),
-            None => Err(Unprotected::Incomplete(name)),
-            Some(at) if !pair.is_recent(now) => Err(Unprotected::Behind(name, at)),
-            _ if failover == Failover::Auto && !pair.keeps_quorum() => Err(Unprotected::FewManagers),
-            _ if failover == Failover::Auto && !pair.is_fenced() => Err(Unprotected::Unfenced(name)),
-            _ => Ok(moves::require_place(self.state, &self.group, &pair.standby.node_id)?),
+        require_replication(&pair, now)?;
+        if failover == Failover::Auto {
+            require_lease(&pair)?;
         }
+        self.require_takeover(&pair)?;
+        require_images(&pair)
+    }
+
+    /// Checks that the services could start on the standby. Returns that node.
+    fn require_takeover(&self, pair: &Pair<'_>) -> Result<Arc<Node>, Unprotected> {
+        let node = pair.node().filter(|node| is_reachable(node));
+        let node = node.ok_or_else(|| Unprotected::Away(pair.standby_name()))?;
+        moves::require_place_after_loss(self.state, &self.group, pair)?;
+        if self.suits(&node) { Ok(node) } else { Err(Unprotected::Unsuitable(pair.standby_name())) }
     }
 
     /// The standby that has exactly these volumes.
@@ -195,9 +234,7 @@ impl<'a> StandbyGroup<'a> {
         if let Some(due) = self.last_failure().map(|at| at + COPY_BACKOFF).filter(|due| *due > now) {
             return Some(StandbyStep::Wait(Some(due)));
         }
-        let record = moves::for_group(self.state, &self.group, moves::new_record("", primary, now)).ok()?;
-        let is_possible = moves::obstacle(self.state, self.mounters, &record).is_none();
-        is_possible.then(|| StandbyStep::Move(Box::new(VolumeMove { id: new_id(), ..record })))
+        self.move_to(primary, now, new_id)
     }
 
     /// Chooses a standby, or replaces one that fails. That one stays if there is no other.
@@ -231,7 +268,8 @@ impl<'a> StandbyGroup<'a> {
         };
         // A node without room for the tasks still saves the data.
         let slots = self.group.slots();
-        let node = Vacancies::of(state, &slots).take(&slots, is_candidate).unwrap_or_else(|_| Arc::clone(any));
+        let mut vacancies = Vacancies::after_loss(state, &slots, self.first.node_id());
+        let node = vacancies.take(&slots, is_candidate).unwrap_or_else(|_| Arc::clone(any));
         let before = self.volumes().filter_map(|volume| volume.standby.as_ref());
         let former = before.flat_map(|standby| standby.ended_at(now.as_ns()).former).collect();
         let (id, node_id) = (new_id(), node.id.clone());
@@ -239,23 +277,73 @@ impl<'a> StandbyGroup<'a> {
         Some(StandbyStep::Store(Some(standby)))
     }
 
-    /// For volumes whose primary does not answer.
-    fn fail_over(&self, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
-        let pair = self.pair().filter(|pair| pair.is_fenced() && pair.is_recent(now))?;
-        let node = pair.node().filter(|node| is_reachable(node) && self.suits(node))?;
-        let lost_at = match pair.primary().filter(|primary| !is_unreachable(primary)) {
-            None => now,
-            Some(_) if pair.silent_since().is_none() => return None,
+    /// Moves the volumes from a drained primary to their standby, which loses nothing.
+    fn switch_over(&self, primary: &Node, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
+        if primary.spec().availability() != Availability::Drain {
+            return None;
+        }
+        let node = self.require_takeover(&self.pair().filter(Pair::is_current)?).ok()?;
+        if let Some(due) = self.last_failure().map(|at| at + SWITCHOVER_BACKOFF).filter(|due| *due > now) {
+            return Some(StandbyStep::Wait(Some(due)));
+        }
+        self.move_to(&node, now, new_id)
+    }
+
+    /// `None`: the move would fail.
+    fn move_to(&self, node: &Node, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
+        let record = moves::for_group(self.state, &self.group, moves::new_record("", node, now)).ok()?;
+        let is_possible = moves::obstacle(self.state, self.mounters, &record).is_none();
+        is_possible.then(|| StandbyStep::Move(Box::new(VolumeMove { id: new_id(), ..record })))
+    }
+
+    fn fail_over(&self, fault: PrimaryFault, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
+        let pair = self.pair().filter(Pair::is_fenced)?;
+        if pair.lag(now)? > pair.max_lag() {
+            return None;
+        }
+        let lost_at = match fault {
+            PrimaryFault::Unreachable | PrimaryFault::Storage => now,
             // Not from the time in the standby's report: its clock may differ by a minute.
-            Some(primary) => primary.state_since() + MAX_ABSENCE,
+            PrimaryFault::Silent(since) => pair.silent_since().map(|_| since + MAX_ABSENCE)?,
         };
         let due = lost_at.max(self.last_failure().unwrap_or_default() + FAILOVER_BACKOFF);
         if due > now {
             return Some(StandbyStep::Wait(Some(due)));
         }
         // Otherwise the last writes would be lost for nothing.
-        moves::require_place(self.state, &self.group, &node.id).ok()?;
+        let node = self.require_takeover(&pair).ok()?;
         let record = VolumeMove { is_failover: true, ..moves::new_record(&new_id(), &node, now) };
         Some(StandbyStep::Move(Box::new(pair.promotion(record))))
     }
+}
+
+fn require_replication(pair: &Pair<'_>, now: UnixTime) -> Result<(), Unprotected> {
+    let name = pair.standby_name();
+    if !pair.node().is_some_and(|node| is_reachable(&node)) {
+        return Err(Unprotected::Away(name));
+    }
+    if !pair.report.error.is_empty() {
+        return Err(Unprotected::Failing(name, pair.report.error.clone()));
+    }
+    let Some(lag) = pair.lag(now) else { return Err(Unprotected::Incomplete(name)) };
+    if lag > LAG_WARNING.min(pair.max_lag()) {
+        return Err(Unprotected::Behind(name, pair.content_at().unwrap_or_default()));
+    }
+    Ok(())
+}
+
+fn require_lease(pair: &Pair<'_>) -> Result<(), Unprotected> {
+    if !pair.keeps_quorum() {
+        return Err(Unprotected::FewManagers);
+    }
+    if pair.is_fenced() { Ok(()) } else { Err(Unprotected::Unfenced(pair.standby_name())) }
+}
+
+/// The primary may be the only node that has an image.
+fn require_images(pair: &Pair<'_>) -> Result<(), Unprotected> {
+    let Some(MissingImage { name, error }) = pair.report.missing_image.clone() else { return Ok(()) };
+    Err(match error.is_empty() {
+        true => Unprotected::Pulling(pair.standby_name(), name),
+        false => Unprotected::NoImage(pair.standby_name(), name, error),
+    })
 }

@@ -14,17 +14,19 @@
 //!    limits the life of its containers (`worker/runtime/src/shim/fence.rs`), and then asks the standby for a lease.
 //!    Once the standby has reported such a request, the primary is *fenced*. If the primary gets no answers, the epoch
 //!    ends.
-//! 5. A failover is a move that adopts the standby's copy. The standby grants no further lease, and completes its pass
-//!    when the last one has ended (`worker/lifecycle/src/standby.rs`). The return of the primary cancels the move.
+//! 5. When the primary has a fault (`manager/domain/src/volumes/primary.rs`), the scheduler keeps room on the standby.
+//!    A failover is a move that adopts the standby's copy. The standby grants no further lease, and completes its pass
+//!    when the last one has ended (`worker/lifecycle/src/standby.rs`). The end of the fault cancels the move.
 //! 6. The former primary learns from its data version that its copy is superseded, and gives it another name.
 
 mod group;
 mod orders;
 
+use skep_domain::nodes::is_reachable;
 use skep_domain::round::draft::Draft;
 use skep_domain::volumes::Mounters;
 use skep_domain::volumes::moves::with_record;
-use skep_domain::volumes::pair::{Pair, is_reachable};
+use skep_domain::volumes::pair::Pair;
 use skep_proto::id::OwnedTaskId;
 use skep_proto::v1::{Standby, Volume};
 

@@ -37,6 +37,7 @@ fn order(pair: &Pair<'_>, peer: Option<Arc<Node>>) -> StandbyOrder {
         is_fenced: pair.standby.is_fenced,
         is_revoked: pair.moving().is_some_and(|record| record.adopt && record.standby_id == pair.standby.id),
         images: Vec::new(),
+        peer_manager_address: peer.manager.as_ref().map(|manager| manager.address.clone()).unwrap_or_default(),
     }
 }
 

@@ -29,10 +29,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_domain::nodes::{HEARTBEAT_POLL_INTERVAL, is_silent};
+use skep_domain::nodes::{HEARTBEAT_POLL_INTERVAL, is_reachable, is_silent};
 use skep_domain::services::slots::is_live;
 use skep_domain::volumes::outage::{self, FailureCause};
-use skep_domain::volumes::pair::is_reachable;
 use skep_domain::{crash_loop, defaults, rollout, verification};
 use skep_proto::id::NodeId;
 use skep_proto::time::{UnixTime, duration};

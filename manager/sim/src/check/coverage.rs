@@ -157,6 +157,8 @@ fn is_rare(check: Violation) -> bool {
         Violation::NeedlessFailover
             | Violation::ManualFailover
             | Violation::NoStandbyFailover
+            | Violation::ForecastFailover
+            | Violation::ForecastLoss
             | Violation::OutdatedFailover
             | Violation::FalseLostWrites
             | Violation::Unfenced

@@ -14,11 +14,11 @@ use crate::script::STANDBY_LABEL;
 use crate::world::{NodeMachine, TaskProcess};
 
 /// A standby takes over within this time.
-const FAILOVER_TIME: Duration = Duration::from_secs(30);
+pub(super) const FAILOVER_TIME: Duration = Duration::from_secs(30);
 /// How long a standby may be away, and the daemon of a primary whose host is reachable.
 pub(super) const MAX_ABSENCE: Duration = Duration::from_mins(1);
 /// After this time without a fault, a standby's copy is current.
-const SYNC_TIME: Duration = Duration::from_secs(8);
+pub(super) const SYNC_TIME: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
 pub(super) struct Failovers {

@@ -124,7 +124,7 @@ impl Disturbances {
                 self.node_updates.note(&node.id, view.now);
             }
         }
-        for machine in view.world.machines.values().filter(|machine| machine.disk.is_full) {
+        for machine in view.world.machines.values().filter(|machine| !machine.disk.is_writable()) {
             self.full_disks.note(&machine.name, view.now);
         }
         let latencies = view.world.machines.values().map(|machine| machine.latency);

@@ -11,6 +11,7 @@ mod coverage;
 mod failover;
 mod findings;
 mod floating;
+mod forecast;
 mod history;
 mod jobs;
 mod marks;
@@ -49,6 +50,7 @@ pub(crate) struct Checkers {
     rollouts: rollouts::Rollouts,
     restarts: restarts::Restarts,
     failovers: failover::Failovers,
+    forecasts: forecast::Forecasts,
     protection: protection::Protection,
     drains: removals::Drains,
     schedules: schedules::Schedules,
@@ -66,6 +68,7 @@ pub(crate) struct Checkers {
 
 impl Checkers {
     pub(crate) fn before_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
+        self.forecasts.before_step(step, &self.history, view, &mut self.findings);
         self.history.note_step(step, view);
         self.floating.note_step(step, view.now);
         self.paths.note_step(step, view.now);
@@ -96,7 +99,7 @@ impl Checkers {
     pub(crate) fn after_commit(&mut self, commit: &Commit, view: ClusterView<'_>) {
         self.history.observe(view);
         let (history, findings) = (&self.history, &mut self.findings);
-        self.safety.note_adoptions(view, findings);
+        self.safety.note_adoptions(history, view, findings);
         self.jobs.note_successes(view);
         self.stops.note_withdrawals(commit, view);
         self.paths.check_choices(commit, view, findings);
@@ -127,6 +130,7 @@ impl Checkers {
         self.availability.check_gaps(history, view, findings);
         self.restarts.check(history, view, findings);
         self.failovers.check(history, view, findings);
+        self.forecasts.check(history, view, findings);
         self.protection.check_standbys(history, view, findings);
         self.schedules.check(history, view, findings);
         self.requests.check(history, view, findings);

@@ -62,7 +62,12 @@ impl Safety {
         self.per_node.extend(spread.filter_map(|spec| volume_of(spec.task())).map(String::from));
     }
 
-    pub(super) fn note_adoptions(&mut self, view: ClusterView<'_>, findings: &mut CheckResults) {
+    pub(super) fn note_adoptions(
+        &mut self,
+        history: &Disturbances,
+        view: ClusterView<'_>,
+        findings: &mut CheckResults,
+    ) {
         for volume in view.state.moving_volumes() {
             let Some(record) =
                 volume.moving.as_ref().filter(|record| record.adopt && record.phase() == MovePhase::Switched)
@@ -74,7 +79,10 @@ impl Safety {
             } else if self.failovers.insert(record.id.clone(), record.clone()).is_none() {
                 let former = &view.world.machines[&record.source_node_id];
                 let has_worked = former.is_connected() && view.now.since(former.last_event) > REACTION_TIME;
-                findings.check(Violation::NeedlessFailover).require(!has_worked, &volume.id);
+                let is_set_back =
+                    history.was_reset(&volume.id, UnixTime::EPOCH) && history.has_data_fault(&volume.id, view.now);
+                let has_data = former.disk.volumes.contains_key(&volume.id) && !is_set_back;
+                findings.check(Violation::NeedlessFailover).require(!(has_worked && has_data), &volume.id);
             }
         }
     }

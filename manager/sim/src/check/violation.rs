@@ -114,6 +114,12 @@ pub enum Violation {
     /// A standby that could take over from a lost primary does not.
     #[strum(to_string = "failover/missing")]
     NoStandbyFailover,
+    /// The status showed a volume as protected, and its services do not run again after the loss of its primary.
+    #[strum(to_string = "forecast/no-failover")]
+    ForecastFailover,
+    /// The status showed a volume as protected, and its copy lacks more than ten seconds.
+    #[strum(to_string = "forecast/lost-writes")]
+    ForecastLoss,
     /// A volume never gets the standby or the fence that its services ask for, or keeps one that they do not.
     #[strum(to_string = "protection/missing")]
     Unprotected,

@@ -147,6 +147,8 @@ pub enum MachineEvent {
     LosePeers,
     /// It can store no further image, and no copy of a volume.
     FillDisk,
+    /// Its disk returns errors while its daemon runs on. Processes with volumes crash.
+    FailDisk,
     /// Ends all of the above.
     Repair,
     /// It restarts before the managers miss it.

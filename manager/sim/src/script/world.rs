@@ -9,7 +9,7 @@ use super::{Error, duration, parse};
 /// A lasting change of the world.
 #[derive(Debug)]
 pub enum WorldChange {
-    /// A change of one machine. `repair` does not end it, and `settle` ends only latencies.
+    /// A change of one machine. `repair` does not end it, and `settle` ends only latencies and backlogs.
     Machine(String, Timing),
     /// `block n1 n2`: what happens to the tunnel's packets from the first node to the second.
     Path(PathState, String, String),
@@ -35,6 +35,8 @@ pub enum Timing {
     Latency(Duration),
     /// `peer-latency n2 1s`: so much longer takes each message between it and another node.
     PeerLatency(Duration),
+    /// `backlog n2 40s`: its volumes get so many writes that their standbys need this time to catch up.
+    Backlog(Duration),
     /// `drift n2 -2`: its steady clock is too fast by so many percent.
     Drift(i64),
     /// `clock n2 -40s`: its wall clock is set, and is then ahead by so many nanoseconds.
@@ -48,6 +50,7 @@ impl WorldChange {
             ["requests", time] => Self::RequestTime(duration(time)?),
             ["latency", node, time] => Self::Machine(node.into(), Timing::Latency(duration(time)?)),
             ["peer-latency", node, time] => Self::Machine(node.into(), Timing::PeerLatency(duration(time)?)),
+            ["backlog", node, time] => Self::Machine(node.into(), Timing::Backlog(duration(time)?)),
             ["drift", node, percent] => Self::Machine(node.into(), Timing::Drift(parse(percent)?)),
             ["clock", node, offset] => Self::Machine(node.into(), Timing::ClockOffset(offset_ns(offset)?)),
             ["unblock", from, to] => Self::Path(PathState::Working, from.into(), to.into()),

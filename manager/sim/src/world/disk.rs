@@ -5,7 +5,7 @@ use std::task::Poll;
 
 use skep_lifecycle::volume::{VolumeUse, admits, first_data_version, may_create, next_data_version};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{DataVersion, NodeVolumes, VolumeClaim, VolumeFacts};
+use skep_proto::v1::{DataVersion, MissingImage, NodeVolumes, VolumeClaim, VolumeFacts};
 
 use super::standby::StoredStandby;
 use crate::script::Behaviour;
@@ -17,6 +17,8 @@ pub(crate) type Content = BTreeMap<usize, u32>;
 pub(crate) struct Disk {
     pub(super) serial_number: u64,
     pub(crate) is_full: bool,
+    /// It can be neither read nor written.
+    pub(crate) has_failed: bool,
     pub(crate) lacks_btrfs: bool,
     pub(super) free_bytes: Option<u64>,
     pub(crate) volumes: BTreeMap<String, VolumeCopy>,
@@ -54,6 +56,8 @@ pub(super) enum Error {
     NoImage,
     #[error("the disk is full")]
     Full,
+    #[error("input/output error")]
+    Io,
     #[error("the volume is missing")]
     NoVolume,
     #[error("the volume has other or older data")]
@@ -67,8 +71,17 @@ pub(super) enum Error {
 }
 
 impl Disk {
+    pub(crate) fn is_writable(&self) -> bool {
+        !self.is_full && !self.has_failed
+    }
+
+    pub(super) fn require_working(&self) -> Result<(), Error> {
+        if self.has_failed { Err(Error::Io) } else { Ok(()) }
+    }
+
     /// Starts the download of an image, unless that has happened.
     pub(super) fn fetch(&mut self, image: &str, now: UnixTime) -> Poll<Result<(), Error>> {
+        self.require_working()?;
         let program = Behaviour::of(image).unwrap_or_default();
         match self.images.get(image) {
             Some(arrival) if *arrival > now => Poll::Pending,
@@ -82,8 +95,19 @@ impl Disk {
         }
     }
 
+    /// `None`: the machine has the image.
+    pub(super) fn missing_image(&self, image: &str, now: UnixTime) -> Option<MissingImage> {
+        let has_arrived = self.images.get(image).is_some_and(|arrival| *arrival <= now);
+        let error = match has_arrived {
+            true => (Behaviour::of(image) == Some(Behaviour::Missing)).then(|| Error::NoImage.to_string())?,
+            false => String::new(),
+        };
+        Some(MissingImage { name: image.to_owned(), error })
+    }
+
     /// Creates a missing volume, unless the managers expect data in it.
     pub(super) fn mount(&mut self, name: &str, claims: &[VolumeClaim], now: UnixTime) -> Poll<Result<(), Error>> {
+        self.require_working()?;
         if self.frozen.contains(name) || self.lacks_lease(name, now) {
             return Poll::Pending;
         }

@@ -8,7 +8,6 @@ use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeAssignment, PortAnswer};
 
-use super::TaskProcess;
 use super::balancer::Balancer;
 use super::clock::Clock;
 use super::container::{Host, TaskRunner};
@@ -19,6 +18,7 @@ use super::routers::Routers;
 use super::session::Session;
 use super::standby::StandbyMemory;
 use super::tunnel::NodeTunnel;
+use super::{End, TaskProcess};
 use crate::script::MachineEvent;
 
 /// A longer latency is a fault. With a shorter one, all promises about times hold.
@@ -41,12 +41,14 @@ pub(crate) struct NodeMachine {
     pub(crate) balancer: Balancer,
     pub(crate) floating: FloatingMember,
     pub(super) tunnel: NodeTunnel,
-    /// When the last [`MachineEvent`] happened, or the machine was last slow.
+    /// When the last [`MachineEvent`] happened, or the machine was last slow or had a failed disk.
     pub(crate) last_event: UnixTime,
     /// The same without what concerns only its connections to other nodes.
     pub(crate) last_own_event: UnixTime,
     /// When the last message arrives whose latency is a fault.
     pub(crate) slow_until: UnixTime,
+    /// Until when its standbys complete no pass.
+    pub(crate) backlog_until: UnixTime,
     pub(super) daemon: Daemon,
     /// Since when the whole machine is paused. Its clocks catch up when it resumes.
     pub(super) paused_since: Option<UnixTime>,
@@ -124,13 +126,15 @@ impl NodeMachine {
             MachineEvent::LoseManagers => (self.is_unreachable, self.peers) = (true, Some(true)),
             MachineEvent::LosePeers => self.peers = Some(false),
             MachineEvent::FillDisk => self.disk.is_full = true,
-            MachineEvent::Repair if self.is_connected() && self.reaches_peers() && !self.disk.is_full => return,
+            MachineEvent::FailDisk => self.fail_disk(processes, now),
+            MachineEvent::Repair if self.is_connected() && self.reaches_peers() && self.disk.is_writable() => return,
             MachineEvent::Repair => {
                 if self.daemon == Daemon::Stopped {
                     self.floating.start_daemon(self.clock.steady(now));
                 }
                 (self.peers, self.paused_since) = (None, None);
-                (self.daemon, self.is_unreachable, self.disk.is_full) = (Daemon::Running, false, false);
+                (self.daemon, self.is_unreachable) = (Daemon::Running, false);
+                (self.disk.is_full, self.disk.has_failed) = (false, false);
             }
             MachineEvent::Reboot => self.lose_power(processes, now),
             MachineEvent::LoseVolumes => {
@@ -156,7 +160,17 @@ impl NodeMachine {
         }
     }
 
+    fn fail_disk(&mut self, processes: &mut [TaskProcess], now: UnixTime) {
+        self.disk.has_failed = true;
+        for pid in self.pids() {
+            if processes[pid].workload.volume.is_some() {
+                processes[pid].end.get_or_insert((now, End::Crashed));
+            }
+        }
+    }
+
     fn lose_power(&mut self, processes: &mut [TaskProcess], now: UnixTime) {
+        self.backlog_until = self.backlog_until.min(now);
         self.containers.values_mut().for_each(|container| container.lose_power(processes, now));
         self.reservations.clear();
         self.disk.volumes.values_mut().flat_map(|volume| &mut volume.lease).for_each(|lease| lease.1 = now);
@@ -181,7 +195,10 @@ impl NodeMachine {
         if self.is_slow() {
             self.slow_until = self.slow_until.max(now + self.latency.max(self.peer_latency));
         }
-        self.last_event = self.last_event.max(self.slow_until.min(now));
+        self.last_event = self.last_event.max(self.slow_until.max(self.backlog_until).min(now));
+        if self.disk.has_failed {
+            (self.last_event, self.last_own_event) = (now, self.last_own_event.max(now));
+        }
         if self.latency > MAX_NORMAL_LATENCY {
             self.last_own_event = now + self.latency;
         }

@@ -91,6 +91,7 @@ impl World {
                 match *timing {
                     Timing::Latency(time) => machine.latency = time,
                     Timing::PeerLatency(time) => machine.peer_latency = time,
+                    Timing::Backlog(time) => machine.backlog_until = now + time,
                     Timing::Drift(percent) => machine.clock.set_drift(percent, now),
                     Timing::ClockOffset(offset_ns) => machine.clock.set_offset(offset_ns),
                 }
@@ -105,6 +106,7 @@ impl World {
         for machine in self.machines.values_mut() {
             machine.apply(MachineEvent::Repair, &mut self.processes, now);
             (machine.latency, machine.peer_latency) = (Duration::ZERO, Duration::ZERO);
+            machine.backlog_until = machine.backlog_until.min(now);
         }
     }
 

@@ -122,6 +122,7 @@ impl Transfer {
 }
 
 fn copy(order: &MoveOrder, source: &NodeMachine, processes: &[TaskProcess], target: &mut Disk) -> Result<(), Error> {
+    source.disk.require_working().and(target.require_working())?;
     for name in names(order) {
         let volume = source.disk.volumes.get(name).ok_or(Error::NoVolume)?;
         let is_open = source.pids().any(|pid| processes[pid].workload.volume.as_ref() == Some(name));
@@ -149,6 +150,7 @@ fn require_copies(order: &MoveOrder, disk: &Disk) -> Result<(), Error> {
 }
 
 fn install(order: &MoveOrder, disk: &mut Disk) -> Result<(), Error> {
+    disk.require_working()?;
     for name in names(order) {
         if !order.standby_id.is_empty() {
             standby::promote(&order.standby_id, name, disk)?;

@@ -187,13 +187,14 @@ fn deliver_report(machine: &mut NodeMachine, processes: &mut [TaskProcess], mana
 }
 
 fn facts(machine: &mut NodeMachine, processes: &[TaskProcess], routers: &Routers, now: UnixTime) -> NodeFacts {
-    let full = node_fault::Kind::Disk(DiskFault { state: DiskState::Full.into(), ..DiskFault::default() });
+    let disk_state = if machine.disk.has_failed { DiskState::Failed } else { DiskState::Full };
+    let of_disk = node_fault::Kind::Disk(DiskFault { state: disk_state.into(), ..DiskFault::default() });
     let leaked = machine.pids().map(|pid| &processes[pid]).filter(|process| process.has_leaked(now));
     let kills = leaked.map(|process| {
         node_fault::Kind::Limit(LimitFault { task_id: process.task().id.clone(), ..LimitFault::default() })
     });
     let requests = routers.faults(&machine.name, processes, now).into_iter().map(node_fault::Kind::Requests);
-    let faults = machine.disk.is_full.then_some(full).into_iter().chain(kills).chain(requests);
+    let faults = (!machine.disk.is_writable()).then_some(of_disk).into_iter().chain(kills).chain(requests);
     let runs = |id: &&String| processes.iter().any(|process| process.runs() && process.task().id == **id);
     NodeFacts {
         id: machine.name.clone(),

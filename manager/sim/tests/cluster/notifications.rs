@@ -164,6 +164,15 @@ fn a_cause_has_one_message_when_it_begins_and_one_when_it_ends() {
 }
 
 #[test]
+fn each_failover_has_a_message() {
+    let mut watched = Watched::new(Stepper::new(0), Severity::Warning);
+    for since_ns in [SECOND, 60 * SECOND] {
+        watched.show(60, vec![Condition { since_ns, ..parse("data failed-over").remove(0) }]);
+    }
+    assert_eq!(watched.outline(), "Began data failed-over, Began data failed-over, Ended data failed-over");
+}
+
+#[test]
 fn a_target_for_critical_conditions_gets_a_warning_with_a_critical_effect() {
     let mut watched = Watched::new(Stepper::new(0), Severity::Critical);
     watched.show(60, parse("n1 disconnected, >db failed!, n2 disk-low"));

@@ -24,6 +24,8 @@ use crate::error::{Error, Result};
 const MARKS: &str = ".standby";
 /// The copy has all writes before the time of this file.
 const CONTENT_TIME: &str = "content";
+/// The standby granted a lease at the time of this file, while its copy was behind.
+const GRANT_TIME: &str = "granted";
 /// The standby grants no lease.
 const REVOKED: &str = "revoked";
 
@@ -169,6 +171,21 @@ impl StandbyStore {
         if let Ok(file) = File::open(&mark) {
             return file.set_modified(time);
         }
+        let file = File::create(&mark)?;
+        file.set_modified(time).and_then(|()| file.sync_all()).and_then(|()| file::sync_parent(&mark))
+    }
+
+    /// The time that [`StandbyStore::set_grant_time`] has stored last.
+    pub fn grant_time(&self) -> Option<SystemTime> {
+        fs::metadata(self.mark(GRANT_TIME)).and_then(|mark| mark.modified()).ok()
+    }
+
+    /// Stores the time of a lease. The file is empty, so a full disk can take it.
+    ///
+    /// # Errors
+    /// The copy has ended, or the disk fails.
+    pub fn set_grant_time(&self, time: SystemTime) -> io::Result<()> {
+        let mark = self.mark(GRANT_TIME);
         let file = File::create(&mark)?;
         file.set_modified(time).and_then(|()| file.sync_all()).and_then(|()| file::sync_parent(&mark))
     }

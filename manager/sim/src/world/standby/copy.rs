@@ -17,6 +17,7 @@ pub(in crate::world) struct StoredStandby {
     pub(super) volumes: BTreeMap<String, VolumeCopy>,
     /// When the standby has asked for the snapshot, by its wall clock.
     content: Option<UnixTime>,
+    last_grant: Option<UnixTime>,
     /// When the snapshot was really taken. Only checkers read this.
     pub(in crate::world) taken: Option<UnixTime>,
     pub(super) is_revoked: bool,
@@ -46,16 +47,20 @@ pub(super) fn ask(standby: &mut NodeMachine, order: &StandbyOrder, primary: Opti
     order.images.iter().for_each(|spec| _ = standby.disk.fetch(&spec.image, now));
     let (link, asked) = (NodeLink::between(standby, primary), standby.clock.moment(now));
     let stored = standby.disk.standbys.entry(order.id.clone()).or_default();
-    let ledger = StandbyLedger::new(stored.is_revoked, stored.content, asked);
+    let ledger = StandbyLedger::new(stored.is_revoked, stored.content, stored.last_grant, asked);
     let loaded = IncomingCopy { ledger, error: String::new(), pass: None };
     let copy = standby.standby.copies.entry(order.id.clone()).or_insert(loaded);
+    if let Some(time) = copy.ledger.grant_to_store().filter(|_| !standby.disk.has_failed) {
+        (stored.last_grant, copy.ledger.stored_grant) = (Some(time), time);
+    }
     copy.pass.get_or_insert(Call::start(asked, link, now));
 }
 
 pub(super) fn deliver(standby: &mut NodeMachine, order: &StandbyOrder, primary: Option<&NodeMachine>, now: UnixTime) {
     let link = NodeLink::between(standby, primary);
     let Some(copy) = standby.standby.copies.get_mut(&order.id) else { return };
-    let Some(pass) = copy.pass.take() else { return };
+    let has_backlog = primary.is_some_and(|primary| primary.backlog_until > now);
+    let Some(pass) = copy.pass.take_if(|_| !has_backlog) else { return };
     let asked = pass.asked;
     let snapshot = match pass.advance(link, now, || take_snapshot(&order.id, primary.ok_or(Error::Connection)?, now)) {
         CallState::Pending(pass) => return copy.pass = Some(pass),
@@ -83,6 +88,7 @@ pub(in crate::world) fn pull(
 }
 
 fn take_snapshot(id: &str, primary: &NodeMachine, now: UnixTime) -> Result<SentSnapshot, Error> {
+    primary.disk.require_working()?;
     let mut orders = primary.assignment.standby.iter().flat_map(|orders| &orders.outgoing);
     let copy = |name: &String| {
         let claim = primary.assignment.volumes.iter().find(|claim| claim.name == *name && claim.named)?;
@@ -95,6 +101,7 @@ fn take_snapshot(id: &str, primary: &NodeMachine, now: UnixTime) -> Result<SentS
 }
 
 fn store(id: &str, snapshot: SentSnapshot, asked: UnixTime, disk: &mut Disk) -> Result<(), Error> {
+    disk.require_working()?;
     if disk.is_full {
         return Err(Error::Full);
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use skep_lifecycle::standby::{LEASE, LeaseChange, RENEWAL_INTERVAL, lease_change};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{LostWrites, StandbyFacts, StandbyOrder, StandbyOrders};
+use skep_proto::v1::{LostWrites, StandbyFacts, StandbyOrder, StandbyOrders, StandbyReport};
 
 use super::disk::{Disk, Error};
 use super::machine::Daemon;
@@ -171,7 +171,8 @@ pub(super) fn facts(machine: &NodeMachine, now: UnixTime) -> Option<StandbyFacts
     }
     let report = |order: &StandbyOrder| {
         let copy = machine.standby.copies.get(&order.id)?;
-        Some(copy.ledger.report(order, &copy.error, machine.clock.moment(now)))
+        let missing_image = order.images.iter().find_map(|spec| machine.disk.missing_image(&spec.image, now));
+        Some(StandbyReport { missing_image, ..copy.ledger.report(order, &copy.error, machine.clock.moment(now)) })
     };
     let unanswered = machine.standby.renewals.iter().filter(|(_, renewal)| renewal.complains);
     Some(StandbyFacts {

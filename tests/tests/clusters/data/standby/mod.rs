@@ -27,6 +27,10 @@ enum Fault {
     Frozen,
     /// The disk fills up, and then the power fails.
     FullDisk,
+    /// The disk returns I/O errors, and the daemon runs on.
+    FailedDisk,
+    /// Each write waits, and the daemon runs on.
+    HangingDisk,
 }
 
 /// `None`: this machine has no btrfs.
@@ -70,6 +74,8 @@ fn fail_over(
         Fault::PowerFailure => lab.cut_power(&victim)?,
         Fault::Partition | Fault::FrozenPartition => drop(lab.partition(std::slice::from_ref(&victim))?),
         Fault::Frozen => {}
+        Fault::FailedDisk => lab.fail_disk(&victim)?,
+        Fault::HangingDisk => lab.hang_disk(&victim)?,
         Fault::FullDisk => {
             lab.fill_disk(&victim)?;
             databases[0].await_writes_for(2.0)?;
@@ -84,6 +90,8 @@ fn fail_over(
     match fault {
         Fault::PowerFailure => lab.restart(&victim)?,
         Fault::FullDisk => lab.restart(&victim).and_then(|()| lab.free_disk(&victim))?,
+        Fault::FailedDisk => lab.kill(&victim).and_then(|()| lab.restart(&victim))?,
+        Fault::HangingDisk => lab.resume_disk(&victim)?,
         Fault::Partition => drop(lab.heal()?),
         Fault::Frozen | Fault::FrozenPartition => {
             freeze(cluster, &victim, false).and_then(|()| lab.heal().map(drop))?
@@ -212,6 +220,76 @@ mod long {
         cluster.down()
     }
 
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn a_standby_takes_over_from_a_disk_that_fails_or_hangs() -> Result<()> {
+        let Some(cluster) = cluster("dead-disk", 1 << 30)? else { return Ok(()) };
+        if !build(&cluster, SQLITE)? {
+            return Ok(());
+        }
+        let mut database = WrittenDatabase::create(&cluster, "sqlite", "db", AUTO, 0.1)?;
+        for fault in [Fault::FailedDisk, Fault::HangingDisk] {
+            fail_over(&cluster, &mut [&mut database], fault, |_| Ok(()))?;
+        }
+        cluster.down()
+    }
+
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn a_standby_takes_over_after_a_drain_and_after_a_blackout() -> Result<()> {
+        let Some(cluster) = cluster("blackout", 1 << 30)? else { return Ok(()) };
+        if !build(&cluster, SQLITE)? {
+            return Ok(());
+        }
+        let (lab, mut database) = (&cluster.lab, WrittenDatabase::create(&cluster, "sqlite", "db", AUTO, 0.1)?);
+        let [drained, standby] = database.await_protection()?;
+        skep(&cluster, &format!("node update --availability drain {drained}"))?;
+        patiently("the move", || Ok(ensure!(database.volume("n1")?["Node"] == standby)))?;
+        database.verify()?;
+        skep(&cluster, &format!("node update --availability active {drained}"))?;
+
+        let [primary, standby] = database.await_protection()?;
+        for node in [&primary].into_iter().chain(lab.nodes().iter().filter(|node| **node != primary)) {
+            lab.cut_power(node)?;
+        }
+        // The length of the blackout is the input: more than the greatest lag.
+        std::thread::sleep(Duration::from_secs(65));
+        lab.nodes().iter().filter(|node| **node != primary).try_for_each(|node| lab.restart(node))?;
+        patiently("the failover", || database.note_failover(&standby, &primary))?;
+        lab.restart(&primary)?;
+        database.verify()?;
+        cluster.down()
+    }
+
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn a_hanging_standby_that_has_the_session_of_the_primary_stops_no_database() -> Result<()> {
+        if !has_btrfs()? {
+            return Ok(());
+        }
+        let cluster = Cluster::with_disks("hung-standby", 4, 3, 1 << 30)?;
+        if !build(&cluster, SQLITE)? {
+            return Ok(());
+        }
+        let (lab, managers) = (&cluster.lab, ["n1", "n2", "n3"]);
+        let set =
+            |node: &str, availability| skep(&cluster, &format!("node update --availability {availability} {node}"));
+        managers.iter().try_for_each(|node| set(node, "pause").map(drop))?;
+        let database = WrittenDatabase::create(&cluster, "sqlite", "db", AUTO, 0.1)?;
+        let log = fs::read_to_string(lab.log("n4"))?;
+        let opened = log.lines().rfind(|line| line.contains("session open")).context("n4 has no session")?;
+        let has_session = |node: &&str| lab.address(node).is_ok_and(|address| opened.contains(&format!("{address}:")));
+        let manager = managers.into_iter().find(has_session).with_context(|| opened.to_owned())?;
+        set(manager, "active")?;
+        ensure!(database.await_protection()? == ["n4", manager]);
+
+        lab.pause_daemon(manager, true)?;
+        database.await_writes_for(BEYOND_LEASE)?;
+        lab.pause_daemon(manager, false)?;
+        ensure!(database.runs()? == 1, "the task was interrupted");
+        cluster.down()
+    }
+
     /// `make failovers` sets the variables.
     fn variable(name: &str, default: u64) -> u64 {
         std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
@@ -222,7 +300,8 @@ mod long {
     fn databases_survive_random_faults() -> Result<()> {
         let Some(cluster) = cluster("failovers", 8 << 30)? else { return Ok(()) };
         let quick = [Fault::PowerFailure, Fault::Partition, Fault::FrozenPartition, Fault::FullDisk];
-        let faults = [&quick.repeat(3)[..], &[Fault::Frozen]].concat();
+        let faults =
+            [&quick.repeat(3)[..], &[Fault::FailedDisk, Fault::HangingDisk].repeat(3), &[Fault::Frozen]].concat();
         survive(&cluster, &[POSTGRESQL, MARIADB, SQLITE], &faults, variable("SKEP_FAILOVERS", 12))?;
         cluster.down()
     }
