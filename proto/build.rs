@@ -32,6 +32,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".skep.v1.Task.http_listeners")
         .boxed(".skep.v1.ServiceEndpoint.http_listeners")
         .boxed(".skep.v1.TaskChange.failure_reason")
+        // It has passwords.
+        .skip_debug([".skep.v1.SnapshotSource"])
         .enum_attribute(".skep.v1.Object.kind", "#[derive(derive_more::From)]")
         .enum_attribute(".skep.v1.Action.kind", "#[derive(derive_more::From)]")
         .codec_path("crate::codec::Codec")

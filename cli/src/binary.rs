@@ -30,32 +30,4 @@ pub trait Binary {
     /// The objects of an import that a manager would refuse. No daemon has to run.
     #[cfg(target_os = "linux")]
     fn review_import(&self, request: &ImportRequest) -> Result<Vec<Refused>>;
-
-    /// Reads a decrypted backup of a swarm. Fails if it is damaged, or from a newer version.
-    #[cfg(target_os = "linux")]
-    fn read_backup(&self, backup: &[u8]) -> Result<BackupContents>;
-}
-
-/// What a backup of a swarm contains, without the data of secrets.
-#[cfg(target_os = "linux")]
-#[derive(Debug)]
-pub struct BackupContents {
-    /// When it was made, RFC 3339.
-    pub created: String,
-    /// The user and the node that made it, `user@host`.
-    pub created_by: String,
-    /// The version of Skep that made it.
-    pub version: String,
-    /// The id of the swarm.
-    pub swarm: String,
-    /// Host names.
-    pub nodes: Vec<String>,
-    /// Names of services.
-    pub services: Vec<String>,
-    /// Names of networks.
-    pub networks: Vec<String>,
-    /// Names of secrets.
-    pub secrets: Vec<String>,
-    /// Names of configs.
-    pub configs: Vec<String>,
 }

@@ -87,6 +87,9 @@ pub(crate) enum Command {
     /// Manage volumes
     #[command(subcommand)]
     Volume(commands::volume::Command),
+    /// Back up the swarm and its volumes
+    #[command(subcommand)]
+    Backup(commands::backup::Command),
     /// Manage swarm secrets
     #[command(subcommand)]
     Secret(commands::secret::Command),
@@ -254,6 +257,8 @@ mod tests {
     fn commands_that_skep_lacks_are_answered_with_an_alternative() {
         for (line, part) in [
             ("skep compose up", Some("skep stack deploy")),
+            ("skep swarm backups now", Some("skep backup")),
+            ("skep volume restore data", Some("skep backup restore")),
             ("skep sevrice ls", None),
             ("skep lab start n1", (!cfg!(target_os = "linux")).then_some("on a node")),
             ("skep service ls --nothing", None),

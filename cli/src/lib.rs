@@ -27,8 +27,6 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, ensure};
 use skep_client::Client;
 
-#[cfg(target_os = "linux")]
-pub use binary::BackupContents;
 pub use binary::Binary;
 use command_line::{Cli, Command};
 #[cfg(target_os = "linux")]
@@ -126,7 +124,7 @@ async fn run_on_node(
     node_flags: &[OsString],
 ) -> Result<ExitCode> {
     match command {
-        Command::Swarm(command) => commands::swarm::run(binary, client, command).await?,
+        Command::Swarm(command) => commands::swarm::run(client, command).await?,
         Command::Node(command) => commands::node::run(client, command).await?,
         Command::Service(command) => return commands::service::run(client, *command).await,
         Command::Status(args) => return commands::status::run(client, args).await,
@@ -146,6 +144,7 @@ async fn run_on_node(
         Command::Build(args) => drop(builder::run(client, *args).await?),
         Command::Container(command) => return commands::container::run(client, command, node_flags).await,
         Command::Lifecycle(command) => return commands::container::lifecycle::run(client, command, node_flags).await,
+        Command::Backup(command) => commands::backup::run(client, command).await?,
         Command::Volume(command) => commands::volume::run(client, command).await?,
         Command::Secret(command) => commands::secret::run(client, client.secrets(), command).await?,
         Command::Config(command) => commands::secret::run(client, client.configs(), command).await?,

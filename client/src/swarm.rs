@@ -3,11 +3,14 @@
 use skep_model::conditions::{HealthQuery, HealthReport};
 use skep_model::docker::{self, LocalNodeState, NodeSpecRoleEnum as Role, SwarmInfo, SwarmSpec};
 use skep_model::import::{ImportRequest, Imported};
-use skep_model::recovery::{SwarmBackupSettings, SwarmBackupStatus, SwarmRestoreRequest};
+use skep_model::recovery::{
+    RepositoryAccess, SavedSwarm, SwarmBackupSettings, SwarmBackupStatus, SwarmRestoreRequest, SwarmSaveRequest,
+};
 use skep_model::swarm::{InitRequest, JoinRequest, RestoreQuery, Restored, StateSignal, SwarmSettings, UnlockKey};
+use skep_model::volume::Snapshot;
 
 use crate::nodes::NodeExt;
-use crate::{Client, Filters, Messages, Request, Response, Result};
+use crate::{Client, Filters, Messages, Request, Result};
 
 /// The calls for the swarm.
 #[derive(Debug, Clone, Copy)]
@@ -126,12 +129,17 @@ impl<'a> Swarm<'a> {
         self.0.post("/swarm/unlock").body(&UnlockKey { unlock_key: key.to_owned() }).done().await
     }
 
-    /// Requests the whole state of the swarm. The body of the response has all keys and secrets, and is not encrypted.
-    pub async fn backup(self) -> Result<Response> {
-        self.0.post("/swarm/backup").send().await
+    /// Makes one snapshot of the state and the images in a repository.
+    pub async fn save(self, request: &SwarmSaveRequest) -> Result<SavedSwarm> {
+        self.0.post("/swarm/backups/save").body(request).json().await
     }
 
-    /// Creates a swarm from the state that [`Swarm::backup`] has returned.
+    /// Lists the snapshots of a swarm's state in a repository, the oldest first.
+    pub async fn snapshots(self, repository: &RepositoryAccess) -> Result<Vec<Snapshot>> {
+        self.0.post("/swarm/backups/snapshots").body(repository).json().await
+    }
+
+    /// Creates a swarm from the decrypted backup file of an earlier version.
     pub async fn restore(self, query: &RestoreQuery, state: Vec<u8>) -> Result<Restored> {
         self.0.post("/swarm/restore").params(query).binary(state).json().await
     }

@@ -66,6 +66,18 @@ pub struct DiskUsage {
     pub volume_usage: Stored<Volume>,
     /// Results of builds.
     pub build_cache_usage: StorageTotals,
+    /// `None`: the node has none.
+    pub btrfs_image: Option<BtrfsImage>,
+}
+
+/// The file that contains a node's standby copies, and its volumes that have one.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BtrfsImage {
+    /// The bytes of the disk that it occupies.
+    pub size: u64,
+    /// How many of them are allocated for future writes.
+    pub unused: u64,
 }
 
 /// The objects of one kind on a node's disk.

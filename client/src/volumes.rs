@@ -43,8 +43,7 @@ impl Volumes<'_> {
         self.0.post(move_path(volume)).body(request).json().await
     }
 
-    /// Plans the recovery of a lost volume, or carries out a confirmed plan. A restore is cancelled if the messages are
-    /// dropped before the last one.
+    /// Plans the recovery of a lost volume, or starts a confirmed plan. [`Self::get_move`] then shows its progress.
     pub async fn recover(
         self,
         volume: &str,

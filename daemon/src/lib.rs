@@ -7,7 +7,7 @@
 mod addresses;
 mod autoscaling;
 mod backends;
-pub mod backup;
+mod backup;
 mod binary;
 pub mod config;
 mod data_dir;
@@ -114,7 +114,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let reload = Reload { options, running, level, node: Arc::clone(&node), events: Arc::clone(&events) };
     // Recover before the API is served: otherwise, running containers would be listed as created.
     node.engine().containers().recover().await;
-    let backups = node.open_backups()?;
+    let backups = node.backups().clone();
     let binary = Arc::new(BinaryFile::new(Arc::clone(&node)).context("the path of the skep binary can't be read")?);
     let engine = node.engine();
     let (info, cluster) = (Arc::new(InfoBackend(Arc::clone(&node))), Arc::new(ClusterBackend(Arc::clone(&node))));
@@ -128,7 +128,6 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let engine_routes = routes::engine(&swarm, &images, &backups, usage.clone());
     let coordinator = Arc::new(backup::coordinator::Coordinator {
         node: Arc::clone(&node),
-        backups: backups.clone(),
         api: Api::new(engine_routes.clone(), stop.clone()).forwarding(engine.clone(), Arc::clone(&cluster) as _, false),
     });
     let routes = routes::node(info)
@@ -190,8 +189,10 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let dns = host::dns::follow(engine.clone(), node.config().dns.clone());
     servers.spawn(stop.clone().run_until_cancelled_owned(dns));
     let rounds = stop.child_token();
-    servers.spawn(rounds.clone().run_until_cancelled_owned(Box::pin(coordinator.follow_schedule())));
-    servers.spawn(backups.clone().follow_schedules(node.failed_backups()));
+    servers.spawn(rounds.clone().run_until_cancelled_owned(Box::pin(coordinator.schedule_as_leader())));
+    let own_backups = when_loaded(loaded.clone(), backup::scheduler::schedule_without_leader(Arc::clone(&node)));
+    servers.spawn(rounds.clone().run_until_cancelled_owned(own_backups));
+    servers.spawn(backups.clone().monitor(node.failed_backups()));
     servers.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&node).follow_addresses()));
     let removals = Arc::clone(&node).handle_removals();
     servers.spawn(stop.clone().run_until_cancelled_owned(removals));

@@ -18,6 +18,10 @@ pub const BLOCKED_ROLLOUTS: u32 = 7;
 /// The wire version from which a standby reports the images that it lacks.
 pub const STANDBY_IMAGES: u32 = 7;
 
+/// The wire version from which volumes have a catalogue of copies, recoveries are stored, and the leader starts all
+/// scheduled backups.
+pub const VOLUME_CATALOGUE: u32 = 7;
+
 /// The oldest wire version that Skep works with.
 pub const OLDEST_WIRE: u32 = 6;
 

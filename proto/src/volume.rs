@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use skep_common::labels::{Failover, Labels, VOLUME_SHARED, VOLUME_STANDBY};
+use skep_common::labels::{Failover, Labels, VOLUME_SHARED, VOLUME_SIZE, VOLUME_STANDBY};
 
 use crate::v1::{
-    ContainerSpec, DataVersion, LocalVolume, Mount, MountType, MovePhase, NodeVolumes, Volume, VolumeKind,
+    ContainerSpec, DataVersion, LocalVolume, Mount, MountType, MovePhase, NodeVolumes, SnapshotSource, Volume,
+    VolumeKind, VolumeMove,
 };
 
 /// The volume driver that each node has.
@@ -32,31 +33,64 @@ impl Volume {
         }
     }
 
+    /// How the names begin that a node gives to earlier copies of it. The time of the renaming follows.
+    pub fn former_prefix(&self) -> String {
+        format!("{:.200}-former-", self.name())
+    }
+
     /// The standby copy that the mounts of its services ask for.
     pub fn wanted_failover(&self) -> Option<Failover> {
         VOLUME_STANDBY.read(&self.labels)
     }
 
-    /// Whether no task may start on the volume, because a move needs its files to stay unchanged.
+    /// The size in its labels, in bytes. 0: it has none.
+    pub fn reserved_bytes(&self) -> u64 {
+        VOLUME_SIZE.read(&self.labels).map_or(0, |size| size.0.unsigned_abs())
+    }
+
+    /// Whether no task may start on the volume, because a move needs its files to stay unchanged, or a recovery is
+    /// about to replace them.
     pub fn blocks_tasks(&self) -> bool {
-        self.moving.as_ref().is_some_and(|moving| moving.phase() != MovePhase::Copying)
+        self.moving.as_ref().is_some_and(|moving| moving.is_recovery || moving.phase() != MovePhase::Copying)
     }
 }
 
-impl crate::v1::VolumeMove {
-    /// Whether the volumes stay on their node, and only get into a subvolume or out of it.
-    pub fn is_conversion(&self) -> bool {
-        !self.adopt && self.source_node_id == self.target_node_id
+/// Which copy a move makes the primary, and who has chosen it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MovePurpose {
+    /// A new copy on another node.
+    Move,
+    /// A new copy on the same node: in a subvolume, or out of it.
+    Convert,
+    /// The standby copy, because the primary has a fault.
+    Failover,
+    /// A copy of the target that a user has chosen.
+    Adopt,
+    /// A backup or a copy of the target, as [`Volume::recovery`] says.
+    Recover,
+}
+
+impl VolumeMove {
+    /// The fields from which this follows are those that earlier versions read.
+    pub fn purpose(&self) -> MovePurpose {
+        if self.is_failover {
+            MovePurpose::Failover
+        } else if self.is_recovery {
+            MovePurpose::Recover
+        } else if self.adopt {
+            MovePurpose::Adopt
+        } else if self.source_node_id == self.target_node_id {
+            MovePurpose::Convert
+        } else {
+            MovePurpose::Move
+        }
     }
 }
 
-impl crate::v1::Standby {
-    /// The record without a node. It remembers the present one, whose copy may be the last.
-    #[must_use]
-    pub fn ended_at(&self, now_ns: i64) -> Self {
-        let mut former = self.former.clone();
-        former.extend((!self.node_id.is_empty()).then(|| (self.node_id.clone(), now_ns)));
-        Self { former, ..Self::default() }
+impl std::fmt::Debug for SnapshotSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { id, repository, .. } = self;
+        f.debug_struct("SnapshotSource").field("id", id).field("repository", repository).finish_non_exhaustive()
     }
 }
 
@@ -78,6 +112,16 @@ impl DataVersion {
     /// Orders the data versions of one volume by age.
     pub fn position(self) -> (u64, u64) {
         (self.epoch, self.generation)
+    }
+
+    /// The half of the identity that clients may see. It tells volumes with the same name apart.
+    pub fn lineage(self) -> u32 {
+        (self.identity >> 32) as u32
+    }
+
+    /// A version of whose identity only the [lineage](Self::lineage) is known.
+    pub fn of_lineage(lineage: u32, epoch: u64, generation: u64) -> Self {
+        Self { identity: u64::from(lineage) << 32, epoch, generation }
     }
 
     /// Whether a copy with this data version has the data of `earlier`, or data that a user has chosen since.

@@ -1,5 +1,5 @@
 #!/bin/sh
-# What run.sh runs on the first machine, as root: the commands of install.md, upgrade.md and swarm-backup.md in docs/guides.
+# What run.sh runs on the first machine, as root: the commands of install.md, upgrade.md and backups.md in docs/guides.
 set -eu
 cd /root/release
 
@@ -88,14 +88,14 @@ run all_nodes_answer
 printf '\n== the only manager is lost and restored\n'
 run skep node demote m2 m3
 until [ "$(skep node ls --format '{{.ManagerStatus}}' | grep -c '[a-z]')" = 1 ]; do sleep 1; done
-export SKEP_BACKUP_PASSWORD='of this test'
-run skep swarm backup swarm.backup
+export RESTIC_PASSWORD='of this test'
+run skep backup create --repository /srv/backup
 run sh install.sh --remove --yes
 [ -d /var/lib/skep ] || fail "the data was removed"
 run sh install.sh --purge --yes
 nothing_is_left
 run sh install.sh --yes .
-run skep swarm restore swarm.backup
+run skep swarm restore /srv/backup
 run skep service create --quiet --name later --constraint node.hostname==m3 whoami
 run skep node ls
 run all_nodes_answer

@@ -95,7 +95,7 @@ impl<'a> FailingBackup<'a> {
         lab.skep_ok(node, &["volume", "create", Self::VOLUME])?;
         lab.skep_ok(
             node,
-            &["volume", "backup", Self::VOLUME, &target, "--env-file", &env, "--schedule", "*/3 * * * * *"],
+            &["backup", "enable", Self::VOLUME, "-r", &target, "--env-file", &env, "--schedule", "*/3 * * * * *"],
         )?;
         Ok(this)
     }
@@ -107,6 +107,6 @@ impl<'a> FailingBackup<'a> {
 
     /// Ends the backups.
     pub fn remove(self) -> Result<()> {
-        self.lab.skep_ok(self.node, &["volume", "backup", "--no-schedule", Self::VOLUME]).map(drop)
+        self.lab.skep_ok(self.node, &["backup", "disable", Self::VOLUME]).map(drop)
     }
 }

@@ -94,6 +94,7 @@ use assignments::Assignments;
 use facts::{FaultSource, Monitor};
 use images::Images;
 use moves::Moves;
+pub use moves::{RestoreProgress, SnapshotReader};
 use network_loop::{RemoteNodes, configure_network};
 use peers::introductions::{self, PeerSources};
 use peers::reachability;
@@ -172,6 +173,8 @@ pub struct Config {
     pub managers: Vec<String>,
     /// The registries for images that no node has.
     pub registries: Arc<Registries>,
+    /// Reads the backups from which volumes are recovered.
+    pub snapshots: Arc<dyn SnapshotReader>,
     /// The additional permissions that services can get on this node.
     pub allowed: Vec<Permission>,
     /// Where the router of host names runs.
@@ -213,7 +216,14 @@ impl Worker {
             assigned.subscribe(),
         );
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&standbys).run()));
-        let moves = Moves::new(engine.clone(), Arc::clone(&connector), Arc::clone(&images), facts.clone(), standbys);
+        let moves = Moves::new(
+            engine.clone(),
+            Arc::clone(&connector),
+            Arc::clone(&images),
+            config.snapshots,
+            facts.clone(),
+            standbys,
+        );
         let agent = TaskAgent {
             images: Arc::clone(&images),
             statuses: Arc::clone(&statuses),

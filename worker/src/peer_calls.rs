@@ -38,12 +38,12 @@ impl Worker {
     ///
     /// # Errors
     /// The caller is no standby of this node.
-    pub fn send_snapshot(
+    pub async fn send_snapshot(
         &self,
         caller: &NodeId,
-        request: skep_proto::v1::SnapshotRequest,
+        requests: tonic::Streaming<skep_proto::v1::SnapshotRequest>,
     ) -> Result<tokio_stream::wrappers::ReceiverStream<Result<skep_proto::v1::TreePiece, Status>>, Status> {
-        let (answers, work) = Arc::clone(&self.0.moves.standbys).send(caller, request)?;
+        let (answers, work) = Arc::clone(&self.0.moves.standbys).send(caller, requests).await?;
         self.0.background.spawn(self.0.stop.clone().run_until_cancelled_owned(work));
         Ok(answers.into())
     }

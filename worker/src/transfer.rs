@@ -30,8 +30,17 @@ pub(crate) enum Error {
     Connection(String),
     #[error("the source refused: {0}")]
     Refused(String),
+    /// The primary has no space for snapshots.
+    #[error("{0}")]
+    Paused(String),
+    #[error("the primary no longer has the last snapshot, so a resync is in progress")]
+    NeedsResync,
     #[error("its daemon was restarted")]
     Restarted,
+    #[error("{}", Hinted::new(format!("it has no volume {}", .0), "\"skep volume inspect\" lists the copies"))]
+    NoCopy(String),
+    #[error("it has no space for the changes beside its old copy")]
+    Outgrown,
     #[error("{}", no_room(*.0, .1))]
     NoRoom(u64, skep_transfer::Error),
     #[error("it can't get the image of a task: {0}")]
@@ -55,6 +64,7 @@ impl From<Status> for Error {
     fn from(status: Status) -> Self {
         match status.code() {
             Code::FailedPrecondition => Self::Refused(status.message().to_owned()),
+            Code::ResourceExhausted => Self::Paused(status.message().to_owned()),
             // Also a denial: the source may not have its order yet.
             _ => Self::Connection(status.message().to_owned()),
         }
@@ -70,7 +80,19 @@ impl From<Elapsed> for Error {
 impl Error {
     /// Whether the receiver does not have the files that the sender expects.
     pub(crate) fn is_mismatch(&self) -> bool {
-        matches!(self, Self::Disk(error) | Self::Transfer(skep_transfer::Error::Write(error)) if error.kind() == io::ErrorKind::NotFound)
+        self.disk_error() == Some(io::ErrorKind::NotFound)
+    }
+
+    /// Whether the receiver's disk is full.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.disk_error() == Some(io::ErrorKind::StorageFull)
+    }
+
+    fn disk_error(&self) -> Option<io::ErrorKind> {
+        match self {
+            Self::Disk(error) | Self::Transfer(skep_transfer::Error::Write(error)) => Some(error.kind()),
+            _ => None,
+        }
     }
 }
 

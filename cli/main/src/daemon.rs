@@ -4,8 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use skep_api::backends::Refused;
-use skep_cli::{BackupContents, DaemonFlags, LogFormatFlag};
-use skep_daemon::backup::Contents;
+use skep_cli::{DaemonFlags, LogFormatFlag};
 use skep_daemon::{Ended, Finding, LogFormat, Options, RESTART_STATUS};
 use skep_model::binary::BinaryVersion;
 use skep_model::import::ImportRequest;
@@ -35,22 +34,6 @@ impl skep_cli::Binary for WithDaemon {
 
     fn review_import(&self, request: &ImportRequest) -> Result<Vec<Refused>> {
         Ok(skep_daemon::review_import(serde_json::to_value(request)?)?)
-    }
-
-    fn read_backup(&self, backup: &[u8]) -> Result<BackupContents> {
-        let Contents { header, swarm, nodes, services, networks, secrets, configs, .. } =
-            skep_daemon::backup::read(backup)?;
-        Ok(BackupContents {
-            created: header.created,
-            created_by: header.created_by,
-            version: header.version,
-            swarm,
-            nodes,
-            services,
-            networks,
-            secrets,
-            configs,
-        })
     }
 }
 

@@ -308,7 +308,7 @@ async fn a_shell_completes_commands_and_names() {
     ] {
         assert_eq!(node.complete(line).await, names, "{line}");
     }
-    assert_eq!(node.complete("volume backup data /proc").await, ["/proc/"]);
+    assert_eq!(node.complete("backup create data -r /proc").await, ["/proc/"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

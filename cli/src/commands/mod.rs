@@ -2,6 +2,7 @@
 //! another command.
 
 pub(crate) mod access;
+pub(crate) mod backup;
 pub(crate) mod container;
 pub(crate) mod context;
 pub(crate) mod dashboard;

@@ -8,7 +8,7 @@ use crate::ui::output;
 /// The commands of `skep --help`, the most used first.
 pub(crate) const GROUPS: [(&str, &str); 6] = [
     ("Common commands", "status stack service node ps logs exec run images build"),
-    ("Cluster", "swarm task route network volume secret config ui top stats events notify inspect"),
+    ("Cluster", "swarm task route network volume backup secret config ui top stats events notify inspect"),
     ("Access", "token grant quota audit"),
     ("Images", "image pull push login logout tag rmi history save load import search"),
     (
@@ -87,7 +87,16 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("skep swarm init --advertise-addr 192.0.2.10", "Start a cluster with this node as its manager"),
     ("skep swarm join-token worker", "Print the command that joins a worker"),
     ("skep swarm join --token SWMTKN-1-... 192.0.2.10:2377", "Join the cluster of a manager"),
-    ("skep swarm backup swarm.backup", "Save the state of the cluster in a file"),
+    ("skep swarm restore s3://backups/shop", "Bring a lost cluster back on this node"),
+    ("skep backup enable -r s3://backups/shop --secret backup", "Back up the cluster and all volumes each night"),
+    ("skep backup enable db -r /mnt/backup --schedule '0 * * * *'", "Back up one volume each hour"),
+    ("skep backup create", "Back up the cluster and all volumes now"),
+    ("skep backup create -r /mnt/backup", "Save the state of the cluster once, without volumes"),
+    ("skep backup create db -r /mnt/backup", "Back up one volume once"),
+    ("skep backup ls db", "List the snapshots of a volume"),
+    ("skep backup restore db --force --snapshot 8f9c7bf2", "Replace the content of a volume"),
+    ("skep backup restore copy --from db", "Restore into another volume"),
+    ("skep backup disable db", "End the own schedule of a volume"),
     ("skep network create --driver overlay --attachable backend", "Create a network for services and containers"),
     ("skep volume create data", "Create a volume on this node"),
     ("skep volume move db node3", "Move a volume, and the services that use it"),

@@ -1,4 +1,4 @@
-//! Suggests alternatives for commands that exist only in Docker, or only on Linux. Pure.
+//! Suggests alternatives for commands that exist only in Docker, in earlier versions, or on Linux. Pure.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use skep_client::DEFAULT_HOST;
@@ -8,6 +8,15 @@ use skep_common::Hinted;
 const ALTERNATIVES: [(&[&str], &str); 2] = [
     (&["buildx"], "use `skep build`, or `docker buildx build`"),
     (&["compose"], "use `skep stack deploy --compose-file FILE NAME`"),
+];
+
+/// Commands of earlier versions, each with its group and its replacement.
+const REPLACED: [(&str, &str, &str); 5] = [
+    ("swarm", "backup", "skep backup create --repository TARGET"),
+    ("swarm", "backups", "skep backup create|ls|enable|disable"),
+    ("volume", "backup", "skep backup create|enable|disable VOLUME"),
+    ("volume", "backups", "skep backup ls VOLUME"),
+    ("volume", "restore", "skep backup restore VOLUME"),
 ];
 
 /// Groups whose commands Skep implements completely.
@@ -23,6 +32,14 @@ pub(crate) fn hint(error: &clap::Error, words: &[String]) -> Option<Hinted> {
     let ErrorKind::InvalidSubcommand = error.kind() else { return None };
     let Some(ContextValue::String(command)) = error.get(ContextKind::InvalidSubcommand) else { return None };
     let group = words.iter().take_while(|word| *word != command).last();
+    let replaced =
+        REPLACED.iter().find(|(parent, old, _)| group.is_some_and(|group| group == parent) && old == command);
+    if let Some((parent, _, new)) = replaced {
+        return Some(Hinted::new(
+            format!("the command \"skep {parent} {command}\" was replaced"),
+            format!("use `{new}`"),
+        ));
+    }
     if group.is_some_and(|group| GROUPS.contains(&group.as_str())) {
         return None;
     }

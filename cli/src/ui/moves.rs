@@ -42,38 +42,57 @@ pub(crate) fn named(volumes: &[String]) -> String {
 /// # Errors
 /// The move was not done, or a service does not run.
 pub(crate) async fn watch(client: &Client, volume: &str, id: &str) -> Result<()> {
-    let read = async || {
-        let status = persistently(|| client.volumes().get_move(volume)).await?;
-        if status.id != id {
-            bail!("another move of volume {volume} has followed this one, to node {}", status.target);
-        }
-        Ok(status)
-    };
-    let ended = show_stages(&read).await?;
+    let started = read(client, volume, id).await?;
+    await_volumes(client, &started).await?;
+    await_services(client, &started).await
+}
+
+/// The status of the move with this id, or of the conversion that has followed its success.
+async fn read(client: &Client, volume: &str, id: &str) -> Result<MoveStatus> {
+    let status = persistently(|| client.volumes().get_move(volume)).await?;
+    let is_conversion = !status.adopt && status.source == status.target;
+    if status.id != id && !is_conversion {
+        bail!("another move of volume {volume} has followed this one, to node {}", status.target);
+    }
+    Ok(status)
+}
+
+async fn read_again(client: &Client, started: &MoveStatus) -> Result<MoveStatus> {
+    read(client, started.volumes.first().map_or("", String::as_str), &started.id).await
+}
+
+/// Shows a move until its volumes are on its target.
+///
+/// # Errors
+/// It has ended without that.
+pub(crate) async fn await_volumes(client: &Client, started: &MoveStatus) -> Result<()> {
+    let ended = show_stages(&async || read_again(client, started).await).await?;
     let (volumes, source, target) = (named(&ended.volumes), &ended.source, &ended.target);
     if ended.stage == MoveStage::Done {
         line(format!("{volumes}: on node {target}"))?;
         if !ended.adopt {
             note(format!("Node {source} keeps the content from before the move for a day: skep volume ls --all"));
         }
+        return Ok(());
     }
-    // Also after a failure, so that the next command of a script finds them running.
-    let running = match ended.adopt && ended.stage != MoveStage::Done {
-        true => Ok(()),
-        false => wait_for_services(async || Ok(read().await?.shortfalls)).await,
-    };
-    if ended.stage == MoveStage::Done {
-        running?;
-        return ended.services.iter().try_for_each(|service| line(format!("service {service} uses it there")));
-    }
-    if let Err(error) = running {
+    // So that the next command of a script finds them running.
+    if !ended.adopt
+        && let Err(error) = wait_for_services(async || Ok(read_again(client, started).await?.shortfalls)).await
+    {
         warning(&error.to_string());
     }
     match ended.stage {
         MoveStage::Cancelled => bail!("the move of {volumes} was cancelled; the data stays on node {source}"),
+        _ if ended.recovery => bail!("the recovery of {volumes} failed: {}", ended.error),
         _ if ended.adopt => bail!("node {target} can't adopt {volumes}: {}", ended.error),
         _ => bail!("the move of {volumes} failed, and the services stay on node {source}: {}", ended.error),
     }
+}
+
+/// Waits until the services of a move that is done run again.
+pub(crate) async fn await_services(client: &Client, started: &MoveStatus) -> Result<()> {
+    wait_for_services(async || Ok(read_again(client, started).await?.shortfalls)).await?;
+    started.services.iter().try_for_each(|service| line(format!("service {service} uses it there")))
 }
 
 /// Returns the last status of a move.
@@ -97,10 +116,15 @@ async fn show_stages(read: &impl AsyncFn() -> Result<MoveStatus>) -> Result<Move
         if status.overdue {
             let (volumes, first) = (named(&status.volumes), status.volumes.first().cloned().unwrap_or_default());
             let why = status.error.lines().next().unwrap_or("it has not confirmed that it has the data");
-            let back = format!("skep volume move --adopt {first} {}", status.source);
+            let way_out = match status.recovery {
+                true => format!("if that node is lost, too: skep volume recover {first}"),
+                false => {
+                    format!("to return to the former node instead: skep volume move --adopt {first} {}", status.source)
+                }
+            };
             bail!(Hinted::new(
                 format!("{volumes} can't be used on node {} yet: {why}", status.target),
-                format!("the move ends when that is repaired; to return to the former node instead: {back}"),
+                format!("the move ends when that is repaired; {way_out}"),
             ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -111,6 +135,8 @@ async fn show_stages(read: &impl AsyncFn() -> Result<MoveStatus>) -> Result<Move
 fn step(status: &MoveStatus) -> Option<String> {
     let MoveStatus { source, target, pass, .. } = status;
     Some(match status.stage {
+        MoveStage::Copying | MoveStage::LastCopy if status.recovery => format!("restoring on node {target}"),
+        MoveStage::Stopping if status.recovery => "stopping the tasks that use it".to_owned(),
         MoveStage::Copying if status.adopt => format!("looking for the data on node {target}"),
         MoveStage::Copying if *pass <= 1 => format!("copying from node {source} to node {target}"),
         MoveStage::Copying => format!("copying what has changed meanwhile (pass {pass})"),

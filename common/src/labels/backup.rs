@@ -110,6 +110,12 @@ impl BackupPlan {
         BACKUP_TARGET.parse(labels).is_ok_and(|target| target.is_some_and(|target| !target.is_empty()))
     }
 
+    /// Whether the labels of a volume name this repository.
+    pub fn is_target(labels: &Labels, target: &str) -> bool {
+        let own = BACKUP_TARGET.read(labels).unwrap_or_default();
+        !own.is_empty() && own.trim_end_matches('/') == target.trim_end_matches('/')
+    }
+
     /// Whether the backups of the swarm leave out a volume with these labels.
     pub fn is_excluded(labels: &Labels) -> bool {
         BACKUP_EXCLUDE.parse(labels).unwrap_or(false)

@@ -180,6 +180,9 @@ table! {
     /// The greatest replication lag at which the standby takes over by itself. A copy that is further behind waits for
     /// `skep volume recover`. Without this label, the limit is one minute. A lag of five seconds is always accepted.
     VOLUME_STANDBY_MAX_LAG: Option<Period> = "skep.volume.standby.max-lag", on [Volume], needs VOLUME_STANDBY;
+    /// The size to which a volume with a standby copy will grow. Its node reserves that space, and the standby needs
+    /// it. Without this label, the volume shares the free space of the disk. It is no limit.
+    VOLUME_SIZE: Option<Size> = "skep.volume.size", on [Volume], needs VOLUME_STANDBY;
     /// The repository for backups of the volume: the path of a directory, or `s3://BUCKET/PATH`.
     BACKUP_TARGET: Option<String> = "skep.backup.target", on [Volume];
     /// When backups start. Without a schedule, they are made only on request.

@@ -14,15 +14,17 @@ use futures::future::BoxFuture;
 use skep_admission::access::Permit;
 use skep_admission::access::tokens::{Credential, Principal};
 use skep_admission::untrusted::PortFacts;
+use skep_backup::Snapshot;
 use skep_common::token::TokenText;
 use skep_image::{Digest, ImageConfig};
 pub use skep_model::import::{ObjectKind, Refused};
 use skep_model::paths::MeasuredPath;
 use skep_model::recovery::{
-    RecoveryPlan, RecoveryRequest, SwarmBackupSettings, SwarmBackupStatus, SwarmRestoreRequest,
+    RecoveryPlan, RecoveryRequest, RepositoryAccess, SavedSwarm, SwarmBackupSettings, SwarmBackupStatus,
+    SwarmRestoreRequest, SwarmSaveRequest,
 };
 pub use skep_model::swarm::Restored;
-use skep_model::volume::{BackupProgress, BackupRequest, BackupRun};
+use skep_model::volume::{BackupRequest, BackupRun};
 use skep_proto::id::{AuditEntryId, NetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
@@ -30,7 +32,6 @@ use skep_proto::v1::{
 };
 use skep_registry::Distribution;
 use tokio::io::{AsyncRead, DuplexStream};
-use tokio::sync::watch;
 use tonic::Status;
 
 use super::ApiError;
@@ -198,9 +199,6 @@ pub trait Cluster: Send + Sync + 'static {
     /// some and `request.skip_refused` is false.
     fn import(&self, request: Import) -> BoxFuture<'_, Result<Vec<Refused>, ApiError>>;
 
-    /// The whole state of the swarm with its keys and secrets, encoded. `user`: who asks for it.
-    fn backup(&self, user: String) -> BoxFuture<'_, Result<Vec<u8>, ApiError>>;
-
     /// Creates a swarm with the state of a backup and this node as its only manager.
     fn restore(&self, request: Restore) -> BoxFuture<'_, Result<Restored, ApiError>>;
 
@@ -231,16 +229,17 @@ pub trait SwarmRecovery: Send + Sync + 'static {
     /// Returns when the managers have stored the change.
     fn change_backups(&self, order: BackupOrder) -> BoxFuture<'_, Result<(), ApiError>>;
 
+    /// Makes one snapshot of the state and the images. `user`: who asks for it.
+    fn save_swarm(&self, request: SwarmSaveRequest, user: String) -> BoxFuture<'_, Result<SavedSwarm, ApiError>>;
+
+    /// The snapshots of a swarm's state in a repository, oldest first.
+    fn swarm_snapshots(&self, repository: RepositoryAccess) -> BoxFuture<'_, Result<Vec<Snapshot>, ApiError>>;
+
     /// Installs the images of a backup on this node, and returns its state for [`Cluster::restore`].
     fn load_swarm(&self, request: SwarmRestoreRequest) -> BoxFuture<'_, Result<Vec<u8>, ApiError>>;
 
-    /// Plans the recovery of a volume. If that plan is confirmed, returns when the volume belongs to its new node.
-    fn recover(
-        &self,
-        volume: String,
-        request: RecoveryRequest,
-        progress: watch::Sender<BackupProgress>,
-    ) -> BoxFuture<'_, Result<RecoveryPlan, ApiError>>;
+    /// Plans the recovery of a volume. If that plan is confirmed, returns when the managers have stored it.
+    fn recover(&self, volume: String, request: RecoveryRequest) -> BoxFuture<'_, Result<RecoveryPlan, ApiError>>;
 }
 
 /// What an administrator asks of the swarm's backups.
@@ -469,7 +468,7 @@ pub struct Restore {
     pub addresses: Addresses,
     /// Availability of the first manager.
     pub availability: Availability,
-    /// The result of [`Cluster::backup`].
+    /// The encoded state.
     pub backup: Bytes,
     /// The repository from which it was read.
     pub target: Option<String>,

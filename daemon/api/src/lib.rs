@@ -60,3 +60,4 @@ pub use swarm_handle::Swarm;
 pub use system::binary::Binary;
 pub use system::metrics::MetricsState;
 pub use system::usage::UsageHistory;
+pub use volumes::swarm::volume_copy;

@@ -52,10 +52,6 @@ impl Cluster for ClusterBackend {
         Box::pin(self.0.run_to_completion(Arc::clone(&self.0).import(request)))
     }
 
-    fn backup(&self, user: String) -> BoxFuture<'_, Result<Vec<u8>, ApiError>> {
-        Box::pin(self.0.backup(user))
-    }
-
     fn restore(&self, request: Restore) -> BoxFuture<'_, Result<Restored, ApiError>> {
         Box::pin(self.0.run_to_completion(Arc::clone(&self.0).restore(request)))
     }

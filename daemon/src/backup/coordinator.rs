@@ -6,32 +6,29 @@ use std::time::{Duration, SystemTime};
 use futures::future::BoxFuture;
 use skep_api::backends::{BackupOrder, SwarmRecovery};
 use skep_api::{Api, ApiError};
-use skep_backup::{Backups, Secrets, SwarmTarget};
+use skep_backup::{Secrets, Snapshot, SwarmTarget};
+use skep_domain::volumes::schedule;
 use skep_domain::volumes::swarm_backups::{self, BackupPart};
 use skep_manager::Manager;
 use skep_model::recovery::{
-    BackedUpPart, RecoveryPlan, RecoveryRequest, RepositoryAccess, SwarmBackupSettings, SwarmBackupStatus,
-    SwarmRestoreRequest,
+    BackedUpPart, DEFAULT_SCHEDULE, RecoveryPlan, RecoveryRequest, RepositoryAccess, SavedSwarm, SwarmBackupSettings,
+    SwarmBackupStatus, SwarmRestoreRequest, SwarmSaveRequest,
 };
-use skep_model::volume::BackupProgress;
 use skep_proto::v1::backup_change::Kind;
 use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{BackupChange, BackupSettings};
 use skep_state::State;
-use tokio::sync::watch;
 
-use super::requests::swarm_target;
+use super::requests::{is_same_target, swarm_target};
 use crate::member::in_process;
 use crate::node::Node;
 
 /// How long a quorum of managers may take to confirm that the state is current.
 const READ_DEADLINE: Duration = Duration::from_secs(10);
-const DEFAULT_SCHEDULE: &str = "0 3 * * *";
 
 /// Lets the nodes of the swarm back up and restore their volumes.
 pub(crate) struct Coordinator {
     pub(crate) node: Arc<Node>,
-    pub(crate) backups: Backups,
     /// Forwards requests to other nodes.
     pub(crate) api: Api,
 }
@@ -67,9 +64,9 @@ impl Coordinator {
             keep: given.keep.unwrap_or(old.keep),
         };
         if settings.target.is_empty() || settings.secret.is_empty() {
-            return Err(ApiError::bad_request("the first backup needs a target and a secret"));
+            return Err(ApiError::bad_request("the first backup needs a repository and a secret"));
         }
-        self.backups.prepare_swarm(&swarm_target(state, &settings)?, swarm_id(state)).await?;
+        self.node.backups().prepare_swarm(&swarm_target(state, &settings)?, swarm_id(state)).await?;
         Ok(settings)
     }
 }
@@ -93,20 +90,30 @@ impl SwarmRecovery for Coordinator {
         })
     }
 
-    fn load_swarm(&self, request: SwarmRestoreRequest) -> BoxFuture<'_, Result<Vec<u8>, ApiError>> {
+    fn save_swarm(&self, request: SwarmSaveRequest, user: String) -> BoxFuture<'_, Result<SavedSwarm, ApiError>> {
         Box::pin(async move {
-            let target = given_target(&request.repository)?;
-            Ok(self.backups.load_swarm(&target, request.snapshot, Arc::clone(self.node.images())).await?)
+            let (state, target) = (self.state().await?, given_target(&request.repository)?);
+            let has_volumes = swarm_backups::settings(&state)
+                .is_some_and(|settings| is_same_target(&settings.target, &request.repository.target));
+            self.node.backups().prepare_swarm(&target, swarm_id(&state)).await?;
+            let encoded = self.node.encode_state(&user, !has_volumes).await?;
+            self.save_state(&target, encoded, request.keep).await
         })
     }
 
-    fn recover(
-        &self,
-        volume: String,
-        request: RecoveryRequest,
-        progress: watch::Sender<BackupProgress>,
-    ) -> BoxFuture<'_, Result<RecoveryPlan, ApiError>> {
-        Box::pin(async move { self.recover_volume(&volume, &request, &progress).await })
+    fn swarm_snapshots(&self, repository: RepositoryAccess) -> BoxFuture<'_, Result<Vec<Snapshot>, ApiError>> {
+        Box::pin(async move { Ok(self.node.backups().swarm_snapshots(&given_target(&repository)?).await?) })
+    }
+
+    fn load_swarm(&self, request: SwarmRestoreRequest) -> BoxFuture<'_, Result<Vec<u8>, ApiError>> {
+        Box::pin(async move {
+            let target = given_target(&request.repository)?;
+            Ok(self.node.backups().load_swarm(&target, request.snapshot, Arc::clone(self.node.images())).await?)
+        })
+    }
+
+    fn recover(&self, volume: String, request: RecoveryRequest) -> BoxFuture<'_, Result<RecoveryPlan, ApiError>> {
+        Box::pin(async move { self.recover_volume(&volume, &request).await })
     }
 }
 
@@ -142,7 +149,7 @@ fn status(state: &State) -> SwarmBackupStatus {
                 keep: Some(keep),
             }
         }),
-        next: swarm_backups::next_round(state, SystemTime::now().into()).and_then(|at| format_time(at.as_ns())),
+        next: schedule::next_round(state, SystemTime::now().into()).and_then(|at| format_time(at.as_ns())),
         round: stored.round,
         parts: swarm_backups::parts(state).into_iter().map(part).collect(),
     }

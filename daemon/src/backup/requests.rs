@@ -62,6 +62,11 @@ pub(crate) async fn complete(
     request: &mut BackupRequest,
 ) -> Result<Option<OwnedNodeId>, ApiError> {
     let (Some(manager), Some(member)) = (node.manager(), node.member()) else { return Ok(None) };
+    // Only the labels on the node decide about that backup.
+    if request.scheduled_at.is_some() && purpose == RepositoryUse::Backup {
+        *request = BackupRequest { scheduled_at: request.scheduled_at, ..BackupRequest::default() };
+        return Ok(None);
+    }
     let (state, own_id) = (manager.store().view().state, member.node_id().to_string());
     let settings = swarm_backups::settings(&state);
     let names_swarm = settings.as_ref().is_some_and(|settings| is_same_target(&settings.target, &request.target));
@@ -117,8 +122,8 @@ pub(crate) async fn complete(
 fn redirect(request: &mut BackupRequest, id: &str, known: BackupRequest) {
     // The id of a replica's volume ends with its name.
     let from = id.rsplit(':').next().unwrap_or_default().to_owned();
-    let BackupRequest { snapshot, force, displace, together, .. } = std::mem::take(request);
-    *request = BackupRequest { snapshot, force, displace, together, from, ..known };
+    let BackupRequest { snapshot, force, .. } = std::mem::take(request);
+    *request = BackupRequest { snapshot, force, from, ..known };
 }
 
 /// Checks a request with a user's password. That for the backups of a swarm opens the key of its CA, so a node gets
@@ -159,7 +164,7 @@ pub(crate) async fn note_backup(node: &Node, volume: String, good_ns: i64, run: 
     let manager = node.manager().ok_or_else(|| ApiError::unavailable("this node is not a manager"))?;
     let round = swarm_backups::stored(&manager.store().view().state).unwrap_or_default().round;
     let (BackupRun { snapshot, error, .. }, ended_ns) = (run, unix_ns(SystemTime::now()));
-    let result = BackupResult { round, ended_ns, error, good_ns, snapshot, is_interim: false };
+    let result = BackupResult { round, ended_ns, error, good_ns, snapshot, is_interim: false, version: None };
     manager.control().change_backups(in_process(BackupChange { kind: Some(Kind::Result(result)), volume })).await?;
     Ok(())
 }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use parking_lot::RwLock;
-use skep_backup::FailedSchedule;
+use skep_backup::{Backups, FailedSchedule};
 use skep_engine::Engine;
 use skep_manager::Manager;
 use skep_net_plan::Underlay;
@@ -59,6 +59,7 @@ pub(crate) struct Dependencies {
     pub(crate) removed: watch::Sender<Option<Removal>>,
     /// Changed when the running member has started a manager.
     pub(crate) manager_started: watch::Sender<()>,
+    pub(crate) backups: Backups,
     pub(crate) failed_backups: watch::Receiver<Vec<FailedSchedule>>,
     /// See [`skep_worker::Config::disk_probe`].
     pub(crate) disk_probe: PathBuf,
@@ -86,6 +87,7 @@ impl Dependencies {
             description: NodeDescription { tunnel_key, ..self.host_info.description(config, address) },
             managers,
             registries: Arc::clone(&self.registries),
+            snapshots: Arc::new(backups::Snapshots(self.backups.clone())),
             allowed: config.allow_services.clone(),
             router: skep_router::Places { traffic: self.traffic.clone(), ..config.router_places() },
         })

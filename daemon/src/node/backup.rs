@@ -1,4 +1,4 @@
-//! `skep swarm backup` and `skep swarm restore`.
+//! Encodes the state of the swarm for a backup, and creates a swarm from one.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -39,11 +39,11 @@ const ASK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ASKED: usize = 64;
 
 impl Node {
-    /// The whole state of the swarm, encoded. `user`: who asks for it.
-    pub(crate) async fn backup(&self, user: String) -> Result<Vec<u8>, ApiError> {
+    /// The whole state of the swarm, encoded. `user`: who asks for it. `state_only`: see [`Header::state_only`].
+    pub(crate) async fn encode_state(&self, user: &str, state_only: bool) -> Result<Vec<u8>, ApiError> {
         let manager = self.manager().ok_or_else(|| ApiError::unavailable("this node is not a manager"))?;
         let (_, hostname) = self.names();
-        let user = if user.is_empty() { "unknown" } else { &user };
+        let user = if user.is_empty() { "unknown" } else { user };
         let header = Header {
             format: FORMAT,
             version: crate::VERSION.to_owned(),
@@ -53,6 +53,7 @@ impl Node {
                 .map_err(internal)?
                 .to_string(),
             created_by: format!("{user}@{hostname}"),
+            state_only,
         };
         tracing::info!(user, "the swarm's state is handed out for a backup");
         let backup = manager.backup(header).await.map_err(ApiError::unavailable)?;
@@ -87,13 +88,17 @@ impl Node {
         require_lost_managers(&dialer, others.collect()).await?;
         let survey = ask_nodes(&dialer, &state, &chosen).await?;
         let RestorePlan { mut backup, warnings } = restore_plan::plan(backup, &own, &chosen, &survey)?;
-        backup.suspend_backups(request.target.as_deref()).map_err(restore_plan::invalid)?;
+        let state_only = backup.header.state_only;
+        // The backups of the volumes are where the settings say.
+        let target = request.target.filter(|_| !state_only);
+        backup.suspend_backups(target.as_deref()).map_err(restore_plan::invalid)?;
         let restored = Restored {
             node_id: own.node_id.to_string(),
             warnings,
             created: backup.header.created.clone(),
             autolock: state.cluster().is_some_and(|cluster| !cluster.unlock_key.is_empty()),
             lost_volumes: restore_plan::lost_volumes(&backup.state, &own, &survey),
+            state_only,
         };
         let (identity, raft_id) = (issue(&state, &own.node_id)?, own.raft_id);
         let former_ids: Vec<u64> =

@@ -65,6 +65,7 @@ pub(crate) struct Node {
     removed: watch::Sender<Option<Removal>>,
     /// Changes when this node may have become a manager.
     started: watch::Sender<()>,
+    backups: Backups,
     failed_backups: watch::Sender<Vec<FailedSchedule>>,
     changes: MembershipChanges,
     former_tasks: former_tasks::FormerTasks,
@@ -131,6 +132,9 @@ impl Node {
             networks: config.networks.clone(),
         };
         let engine = Engine::open(engine, Arc::clone(&images), Arc::new(runtime), observer)?;
+        let histories = config.data_dir.join("engine/volume-backups");
+        let backups = Backups::open(engine.clone(), &histories, &host_info.hostname)
+            .with_context(|| format!("{} can't be read", histories.display()))?;
         Ok(Arc::new(Self {
             config: Arc::new(config),
             host_info: Arc::new(host_info),
@@ -144,17 +148,15 @@ impl Node {
             membership_state: RwLock::default(),
             removed: watch::Sender::new(None),
             started: watch::Sender::default(),
+            backups,
             failed_backups: watch::Sender::default(),
             changes: MembershipChanges::default(),
             former_tasks: former_tasks::FormerTasks::default(),
         }))
     }
 
-    /// Opens the results of earlier backups.
-    pub(crate) fn open_backups(&self) -> Result<Backups> {
-        let directory = self.config.data_dir.join("engine/volume-backups");
-        let backups = Backups::open(self.engine.clone(), &directory, &self.host_info.hostname);
-        backups.with_context(|| format!("{} can't be read", directory.display()))
+    pub(crate) fn backups(&self) -> &Backups {
+        &self.backups
     }
 
     /// Takes the scheduled backups that fail. They are reported while this node is in a swarm.
@@ -256,6 +258,7 @@ impl Node {
             traffic: self.traffic.clone(),
             removed: self.removed.clone(),
             manager_started: self.started.clone(),
+            backups: self.backups.clone(),
             failed_backups: self.failed_backups.subscribe(),
             disk_probe: self.config.data_dir.join(ENGINE_ID),
         };

@@ -58,7 +58,7 @@ impl Chosen {
             ))),
             Err(_) => Err(ApiError::bad_request(Hinted::new(
                 format!("the backup has no node {reference}"),
-                "\"skep swarm backup --check\" lists its nodes",
+                format!("give one of these: {}", state.nodes().map(|node| node.name()).collect::<Vec<_>>().join(", ")),
             ))),
         };
         let admitted: BTreeSet<_> = choices.with.iter().map(find).collect::<Result<_, _>>()?;

@@ -8,8 +8,8 @@ use skep_worker::Worker;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Size limit of a request in bytes. It has an id and a name.
-const MAX_REQUEST: usize = 1 << 10;
+/// Size limit of a request in bytes. It has an id and a name, or a part of an index.
+const MAX_REQUEST: usize = 64 << 10;
 
 pub(crate) struct VolumeServer(Worker);
 
@@ -32,10 +32,10 @@ impl VolumeTransfer for VolumeServer {
 
     async fn copy_snapshot(
         &self,
-        request: Request<SnapshotRequest>,
+        request: Request<Streaming<SnapshotRequest>>,
     ) -> Result<Response<Self::CopySnapshotStream>, Status> {
         let caller = require_node(&request)?.node_id;
-        self.0.send_snapshot(&caller, request.into_inner()).map(Response::new)
+        self.0.send_snapshot(&caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn hash_snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<SnapshotHash>, Status> {

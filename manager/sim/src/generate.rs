@@ -61,6 +61,7 @@ pub enum Feature {
     Backlogs,
     Blackouts,
     Switchovers,
+    Recoveries,
 }
 
 /// Templates by the feature that enables them. `a|b` is one of the alternatives, `;` separates lines, and words in
@@ -122,6 +123,7 @@ const SERVICES: &Templates = &[
 /// The services of the stack besides `api`. Different ones get the volume in different deployments.
 const STACK: &Templates = &[
     (Feature::Volumes, "store volume=files|store volume=files|vault volume=files|import job=1 volume=files"),
+    (Feature::Standbys, "journal volume=journal standby=auto"),
     (Feature::Directories, "pages reads=/site"),
     (Feature::Jobs, "migrate job=1|migrate job=1 after=api"),
 ];
@@ -173,6 +175,15 @@ const STEPS: &Templates = &[
     (Feature::Blackouts, "run 15s;LAG;BLACKOUT;run 65s;repair standby:ledger;run 35s"),
     (Feature::Switchovers, "run 15s;drain primary:ledger;run 35s|run 15s;drain primary:ledger;PAUSE"),
     (Feature::LostVolumes, "run 15s;lose-volumes primary:ledger;run 35s"),
+    (Feature::Recoveries, "back-up data|back-up ledger|back-up cache.1:own|recover data|recover ledger"),
+    (Feature::Recoveries, "back-up data;STEP;PAUSE;FAULT primary:data;run 30s;recover data;PAUSE"),
+    (
+        Feature::Recoveries,
+        "back-up data;kill db 1;run 9s;move data NODE;run 20s;FAULT primary:data;run 30s;recover data",
+    ),
+    (Feature::Recoveries, "back-up cache.1:own;FAULT primary:cache.1:own;run 30s;recover cache.1:own;PAUSE"),
+    (Feature::Recoveries, "back-up ledger;run 15s;LOSS primary:ledger;run 35s;REPAIRS;PAUSE;SECOND;recover ledger"),
+    (Feature::Standbys, "run 15s;LOSS primary:journal;run 35s"),
     (Feature::FloatingIp, "nodes 1|partition NODE;PAUSE;repair NODE|lose-peers NODE;PAUSE|power-off NODE;run 30s"),
     (Feature::Paths, "block NODE PEER;run 20s|flap NODE PEER;run 1m|block NODE PEER;PAUSE;unblock NODE PEER;run 80s"),
     (Feature::Elections, "elect"),
@@ -208,7 +219,8 @@ impl Generator {
     fn choose_features(&mut self, allowed: &[Feature]) {
         let rarity = if allowed.len() <= 5 { 1 } else { 2 + self.below(4) };
         let mut features: Vec<_> = Feature::VARIANTS.iter().copied().filter(|_| self.below(rarity) == 0).collect();
-        let need_volumes = [Feature::Moves, Feature::LostVolumes, Feature::Snapshots, Feature::ChangedData];
+        let need_volumes =
+            [Feature::Moves, Feature::LostVolumes, Feature::Snapshots, Feature::ChangedData, Feature::Recoveries];
         if features.iter().any(|feature| need_volumes.contains(feature)) {
             features.push(Feature::Volumes);
         }
@@ -263,6 +275,9 @@ impl Generator {
                     self.expand("schedule=skip|schedule=allow|schedule=replace|schedule=skip run-timeout=80s")
                 }
                 "LOSS" => self.expand("power-off|partition|stop-daemon"),
+                "FAULT" => self.expand("power-off|power-off|partition|fail-disk"),
+                "REPAIRS" => (1..=self.nodes).map(|node| format!("repair n{node}")).join(";"),
+                "SECOND" => self.expand("BLACKOUT;run 30s|FAULT primary:ledger;run 30s"),
                 "LAG" => self.expand("run 1s|run 1s|backlog primary:ledger 3m;run 90s"),
                 "BLACKOUT" => "power-off primary:ledger;power-off standby:ledger".to_owned(),
                 "PAUSE" => self.expand(PAUSES),

@@ -6,10 +6,10 @@ use itertools::Itertools as _;
 use skep_domain::routing::floating;
 use skep_domain::text::kind_name;
 use skep_domain::verification::{shown_state, traffic_state};
-use skep_domain::volumes::{Mounters, pair};
+use skep_domain::volumes::{Mounters, catalogue, pair};
 use skep_plan::standby;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, ServiceSpec, Task, UpdateStatus, Volume};
+use skep_proto::v1::{CopyView, Service, ServiceSpec, Task, UpdateStatus, Volume};
 use skep_state::State;
 
 use crate::check::ClusterView;
@@ -64,6 +64,7 @@ pub(crate) fn table(table: Listing, view: ClusterView<'_>) -> Vec<String> {
                 .flat_map(|(node, machine)| machine.disk.volumes.iter().map(move |volume| (node, volume)));
             copies.map(|(node, (name, copy))| format!("{name} on {node}: {} writers", copy.content.len())).collect()
         }
+        Listing::Copies => state.volumes().map(|volume| copies(state, volume)).collect(),
         Listing::Standby => standbys(state, now),
         Listing::FloatingIp => vec![floating_ip(view)],
         Listing::Paths => paths(view),
@@ -133,6 +134,15 @@ fn service(view: ClusterView<'_>, service: &Service) -> String {
     format!("{} serves [{images}]{}", service.name(), update.unwrap_or_default())
 }
 
+fn copies(state: &State, volume: &Volume) -> String {
+    let describe = |copy: CopyView| {
+        let unavailable = if copy.is_available { "" } else { " (unavailable)" };
+        format!("{:?} on {}{unavailable}", copy.role(), copy.location)
+    };
+    let copies = catalogue::of(state, volume).into_iter().map(|copy| describe(copy.view(state, volume)));
+    format!("{}: {}", volume.id, copies.format(", "))
+}
+
 /// The only table with times, because users decide by them. They depend on the nodes, and hardly on the planner.
 fn standbys(state: &State, now: UnixTime) -> Vec<String> {
     let mut lines: Vec<String> = state.volumes().flat_map(|volume| standby_of(state, volume, now)).collect();
@@ -158,8 +168,8 @@ fn standby_of(state: &State, volume: &Volume, now: UnixTime) -> Vec<String> {
             (0, false) => "no epoch",
             (_, false) => "not fenced yet",
         };
-        let (name, primary, former) = (&volume.id, &volume.node_id, record.former.keys().join(" "));
-        lines.push(format!("{name} on {primary}, standby [{}], former [{former}]: {copy}, {lease}", view.hostname));
+        let (name, primary) = (&volume.id, &volume.node_id);
+        lines.push(format!("{name} on {primary}, standby [{}]: {copy}, {lease}", view.hostname));
     }
     if let Some(moving) = &volume.moving {
         lines.push(format!("{} moves to {}: {:?}", volume.id, moving.target_node_id, moving.phase()));

@@ -122,7 +122,7 @@ impl Simulation {
             ScriptStep::Show(table) => {
                 self.print(show::table(*table, ClusterView::new(&self.world, &self.managers, now)))
             }
-            ScriptStep::Request(request) => self.managers.handle(request, now)?,
+            ScriptStep::Request(request) => self.managers.handle(request, |id| self.world.repository.list(id), now)?,
             ScriptStep::Load(service, percent) => _ = self.world.clients.load.insert(service.clone(), *percent),
             ScriptStep::Visit(node) => self.world.routers.entry = Some(node.clone()),
             ScriptStep::Outage(begins) => self.world.routers.outage = begins.then_some(now),
@@ -136,6 +136,10 @@ impl Simulation {
             ScriptStep::LeaderClock(offset_ns) => self.managers.log.clock_offset_ns = *offset_ns,
             ScriptStep::Delay(delay) => self.managers.log.delay = *delay,
             ScriptStep::Refuse(count) => self.managers.log.refusals = *count,
+            ScriptStep::BackUpVolume(id) => {
+                let volume = self.managers.log.state.volume(VolumeId::new(id)).ok_or("no such volume")?;
+                self.world.back_up(&volume, now)?;
+            }
             ScriptStep::Backup => self.managers.back_up(),
             ScriptStep::Restore => self.managers.restore(now)?,
         }

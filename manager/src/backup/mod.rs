@@ -38,6 +38,9 @@ pub struct Header {
     pub created: String,
     /// The user and the node that made it, `user@host`.
     pub created_by: String,
+    /// Its repository does not have the backups of the swarm's volumes.
+    #[serde(default)]
+    pub state_only: bool,
 }
 
 /// Why a backup can't be read.

@@ -17,8 +17,13 @@ fn node(id: &str, role: Role, raft_id: u64) -> Node {
 fn backup() -> Backup {
     let annotations = Some(Annotations::named("password"));
     let secret = SecretSpec { annotations, data: vec![7; 100].into(), ..SecretSpec::default() };
-    let header =
-        Header { format: FORMAT, version: "1.2.0".into(), created: "2026-12-24".into(), created_by: "root@a".into() };
+    let header = Header {
+        format: FORMAT,
+        version: "1.2.0".into(),
+        created: "2026-12-24".into(),
+        created_by: "root@a".into(),
+        state_only: false,
+    };
     let mut backup = Backup { header, index: 40, state: State::default() };
     let objects = [
         Action::put(Cluster { id: "c".into(), wire_version: skep_proto::formats::WIRE, ..Cluster::default() }),
@@ -28,6 +33,14 @@ fn backup() -> Backup {
     ];
     backup.apply(objects.into()).unwrap();
     backup
+}
+
+#[test]
+fn the_header_of_an_earlier_version_is_read() {
+    let whole = backup().encode().unwrap();
+    let state = &whole[whole.iter().position(|byte| *byte == b'\n').unwrap()..];
+    let header = br#"{"skep-backup":1,"version":"1.2.0","created":"2026-12-24","created_by":"root@a"}"#;
+    assert_eq!(Backup::decode(&[header.as_slice(), state].concat(), "1.2.0").unwrap().header, backup().header);
 }
 
 #[test]

@@ -25,9 +25,9 @@ pub(super) async fn start(
     };
     let plan = |state: &State| {
         let target = find_node(state, &request.node)?;
-        let started = match request.lost_volumes.as_slice() {
-            [] => moves::start(state, &request.volume, &target, mode, &call.id, now()),
-            names => moves::recovery::adopt(state, names, &target, &call.id, now()),
+        let started = match request.recovery.is_empty() {
+            true => moves::start(state, &request.volume, &target, mode, &call.id, now()),
+            false => moves::recovery::start(state, &request.recovery, &target, &call.id, now()),
         };
         started.map(|(actions, record)| (actions, moves::view(state, record))).map_err(refusal)
     };

@@ -167,8 +167,8 @@ fn back_up(volume: &str, node: &str, has_plan: bool) -> Question {
         p.faint { "Keep this tab open until the backup has ended." }
     };
     let command = html! {
-        "skep volume backup --node " (word(node)) " "
-        @if has_plan { (word(volume)) } @else { "--env-file " var data-field="env_file" {} " " (word(volume)) " " var data-field="target" {} }
+        "skep backup create --node " (word(node)) " "
+        @if has_plan { (word(volume)) } @else { "--env-file " var data-field="env_file" {} " " (word(volume)) " --repository " var data-field="target" {} }
     };
     Question { title: format!("Back up {volume}"), body, command, verb: "Back up" }
 }
@@ -186,7 +186,6 @@ async fn recover(client: &Client, volume: &str) -> Result<Question> {
         }
         (note(Tone::Bad, "all later writes are lost"))
         @for warning in &plan.warnings { (note(Tone::Warning, warning)) }
-        p.faint { "Keep this tab open until the recovery has ended." }
     };
     let command = html! { "skep volume recover " (word(volume)) };
     Ok(Question { title: format!("Recover {volume}"), body, command, verb: "Recover" })

@@ -70,7 +70,7 @@ pub(super) async fn send(client: &Client, action: Action) -> Result<Markup> {
             let (node, seen) = node.zip(seen).ok_or_else(incomplete)?;
             let done = recover(client, &volume, &RecoveryRequest { node, confirmed: Some(seen), ..Default::default() })
                 .await?;
-            Ok(begun(&format!("The volume is on {}, and its services start there.", done.node)))
+            Ok(begun(&format!("The recovery on {} has begun, and the services start there afterwards.", done.node)))
         }
         Action::Move { volume, node } => {
             let request = MoveRequest { node, ..MoveRequest::default() };

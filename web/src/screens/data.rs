@@ -28,7 +28,8 @@ pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen>
         optional(client.secrets().list(&ALL)),
         optional(client.configs().list(&ALL)),
     );
-    let (report, services, volumes) = (report?, services?, volumes?);
+    let (report, services, mut volumes) = (report?, services?, volumes?);
+    volumes.retain(|volume| volume.copy_of.is_none());
     let health = Health::new(&report);
     let content = html! {
         (health.list(|condition| condition.object.kind == SubjectKind::Volume))

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_common::record;
+use skep_proto::v1::DataVersion;
 
 /// Results that are kept for each volume.
 const MAX_RUNS: usize = 10;
@@ -33,6 +34,27 @@ pub struct Run {
     pub added: u64,
     /// Whether a user has started it, and not the schedule.
     pub on_request: bool,
+    /// When the scheduler asked for it, by the scheduler's clock. 0: it did not, or an earlier version made it.
+    pub scheduled_ns: i64,
+    /// The version of the volume in the snapshot.
+    #[serde(with = "stored_version")]
+    pub data_version: Option<DataVersion>,
+}
+
+/// A data version as three numbers.
+mod stored_version {
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
+    use skep_proto::v1::DataVersion;
+
+    #[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
+    pub(super) fn serialize<S: Serializer>(version: &Option<DataVersion>, to: S) -> Result<S::Ok, S::Error> {
+        version.map(|DataVersion { identity, epoch, generation }| [identity, epoch, generation]).serialize(to)
+    }
+
+    pub(super) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Option<DataVersion>, D::Error> {
+        let numbers = Option::<[u64; 3]>::deserialize(from)?;
+        Ok(numbers.map(|[identity, epoch, generation]| DataVersion { identity, epoch, generation }))
+    }
 }
 
 /// The last backups of a volume.
@@ -61,6 +83,12 @@ pub(crate) struct PendingCommand {
 }
 
 impl History {
+    /// When the last backup began. A scheduled one counts by the scheduler's clock: by a clock that is behind, it would
+    /// still be due.
+    pub(crate) fn last_attempt_ns(&self) -> Option<i64> {
+        self.runs.last().map(|run| if run.scheduled_ns == 0 { run.started_ns } else { run.scheduled_ns })
+    }
+
     /// The last scheduled backup to a target, if it has an error and no backup to that target has succeeded since. A
     /// user who requests a backup sees its error, so that is no failure of the schedule.
     pub(crate) fn scheduled_failure(&self, target: &str) -> Option<&Run> {
@@ -154,16 +182,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let histories = Histories::open(dir.path()).unwrap();
         let add = |run| histories.change("data", |history| history.add(run)).unwrap();
-        add(Run { started_ns: 1, snapshot: "a".into(), ..Run::default() });
+        let data_version = Some(DataVersion { identity: u64::MAX, epoch: 2, generation: 3 });
+        let good = Run { started_ns: 1, snapshot: "a".into(), data_version, ..Run::default() };
+        add(good.clone());
         for started_ns in 2..20 {
             add(Run { started_ns, error: "full".into(), ..Run::default() });
         }
         let histories = Histories::open(dir.path()).unwrap();
         let found = histories.get("data").unwrap();
-        assert_eq!(
-            (found.last_good.unwrap().started_ns, found.runs.len(), found.runs[9].started_ns),
-            (1, MAX_RUNS, 19)
-        );
+        assert_eq!((found.runs.len(), found.last_attempt_ns()), (MAX_RUNS, Some(19)));
+        assert_eq!(found.last_good, Some(good));
         histories.retain(|_| false);
         assert_eq!((histories.get("data"), std::fs::read_dir(dir.path()).unwrap().count()), (None, 0));
     }

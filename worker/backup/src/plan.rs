@@ -1,30 +1,19 @@
-//! When a backup is due, and the file with its secrets. Pure.
+//! When a backup takes too long, and the file with its secrets. Pure.
 
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use skep_common::env_file;
 use skep_common::labels::BackupPlan;
-use skep_proto::time::NS_PER_SECOND;
+use skep_proto::time::{NS_PER_SECOND, timestamp_ns};
 
 /// A backup may take this long, however soon the next one is due.
 const MIN_OVERRUN_NS: i64 = 60 * NS_PER_SECOND;
 
-/// When the next backup is due, in Unix nanoseconds. A time in the past: now, whether one or several were missed.
-/// `since_ns`: the last attempt, or the creation of the volume.
-pub fn due(plan: &BackupPlan, since_ns: i64, now_ns: i64) -> Option<i64> {
-    let schedule = plan.schedule.as_ref()?;
-    // An attempt in the future was made with a wrong clock, so its age is unknown. The next attempt replaces it.
-    if since_ns > now_ns {
-        return Some(now_ns);
-    }
-    schedule.next(Timestamp::from_nanosecond(since_ns.into()).ok()?)?.as_nanosecond().try_into().ok()
-}
-
 /// Why no backup begins, if the work that has kept its volume busy since `started_ns` has made the schedule miss one.
 pub(crate) fn overrun(plan: &BackupPlan, started_ns: i64, now_ns: i64) -> Option<String> {
-    let missed_ns = due(plan, started_ns, now_ns)?.max(started_ns.saturating_add(MIN_OVERRUN_NS));
     let started = Timestamp::from_nanosecond(started_ns.into()).ok()?;
+    let missed_ns = timestamp_ns(plan.schedule.as_ref()?.next(started)?).max(started_ns.saturating_add(MIN_OVERRUN_NS));
     (now_ns > missed_ns).then(|| format!("the backup or restore that began at {started:.0} has not ended"))
 }
 
@@ -55,25 +44,6 @@ mod tests {
             let plan = BackupPlan::parse(&labels).unwrap().unwrap();
             assert_eq!(overrun(&plan, 0, seconds * NS_PER_SECOND).is_some(), expected, "{schedule}, {seconds} s");
         }
-    }
-
-    #[test]
-    fn missed_backups_are_made_up_for_once() {
-        let at = |time: &str| time.parse::<Timestamp>().unwrap().as_second() * 1_000_000_000;
-        let nightly = labels(&[("skep.backup.target", "/backup"), ("skep.backup.schedule", "0 3 * * *")]);
-        let plan = BackupPlan::parse(&nightly).unwrap().unwrap();
-        for (since, now, expected) in [
-            ("2026-05-01T03:00:00Z", "2026-05-01T12:00:00Z", "2026-05-02T03:00:00Z"),
-            ("2026-05-01T02:59:59Z", "2026-05-01T12:00:00Z", "2026-05-01T03:00:00Z"),
-            // Four nights were missed. After one backup, the next one is due in the following night.
-            ("2026-05-01T03:00:00Z", "2026-05-05T12:00:00Z", "2026-05-02T03:00:00Z"),
-            ("2026-05-05T12:00:00Z", "2026-05-05T12:05:00Z", "2026-05-06T03:00:00Z"),
-            // The clock was ahead at the last backup.
-            ("2030-01-01T00:00:00Z", "2026-05-05T12:05:00Z", "2026-05-05T12:05:00Z"),
-        ] {
-            assert_eq!(due(&plan, at(since), at(now)), Some(at(expected)), "{since} {now}");
-        }
-        assert_eq!(due(&BackupPlan::default(), 0, 0), None);
     }
 
     #[test]

@@ -77,8 +77,8 @@ pub use network::settings::{NetworkSettings, Pool};
 pub use skep_lifecycle::{Exit, Health, HealthStatus, Owner, Phase};
 pub use volumes::{
     ANONYMOUS_LABEL, ContentUsage, DRIVER as VOLUME_DRIVER, IncomingVolume, LastBackup, NewVolume, PresentVolume,
-    StandbyStore, VOLUMES_LABEL, VolumeClaims, VolumeContent, VolumeInventory, VolumePlace, VolumeSnapshot, Volumes,
-    unmount_pool,
+    Reclaimable, StandbyStore, VOLUMES_LABEL, VolumeClaims, VolumeContent, VolumeInventory, VolumePlace,
+    VolumeSnapshot, Volumes, unmount_pool,
 };
 
 /// Whether an id belongs to a user's container or a network of this node. Ids that managers assign are shorter.

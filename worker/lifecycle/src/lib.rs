@@ -21,6 +21,7 @@ pub mod floating;
 mod goal;
 mod health;
 mod lifecycle;
+pub mod moves;
 mod readiness;
 mod recovery;
 mod request;

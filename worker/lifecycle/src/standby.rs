@@ -3,10 +3,11 @@
 //! The primary counts a lease from before its request, and the standby from the arrival. So it ends first on the
 //! primary, and their clocks need not agree. A moment is the time since any origin, by a clock that nobody can set.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::time::{UnixTime, duration_ns};
-use skep_proto::v1::{LostWrites, StandbyOrder, StandbyReport};
+use skep_proto::v1::{DataVersion, LostWrites, StandbyOrder, StandbyReport};
 
 /// How long containers run without an answer of the standby. A daemon restarts in less, and a failover leaves the
 /// other half of its 30 s to the database.
@@ -69,6 +70,8 @@ pub struct StandbyLedger {
     /// The copy has all writes before this time.
     content: Option<UnixTime>,
     current_until: Duration,
+    /// Those of the volumes in the copy, by name.
+    pub versions: BTreeMap<String, DataVersion>,
 }
 
 impl StandbyLedger {
@@ -76,8 +79,8 @@ impl StandbyLedger {
     /// `stored_grant`: see [`StandbyLedger::grant_to_store`].
     pub fn new(is_revoked: bool, content: Option<UnixTime>, stored_grant: Option<UnixTime>, now: Moment) -> Self {
         let last_grant = stored_grant.max(content).unwrap_or(now.unix);
-        let current_until = Duration::ZERO;
-        Self { is_revoked, epoch: 0, granted: now, last_grant, stored_grant: last_grant, content, current_until }
+        let (stored_grant, current_until, versions) = (last_grant, Duration::ZERO, BTreeMap::new());
+        Self { is_revoked, epoch: 0, granted: now, last_grant, stored_grant, content, current_until, versions }
     }
 
     /// The time of the last grant, if the disk should get it now. The primary writes nothing while its standby is off,
@@ -128,6 +131,7 @@ impl StandbyLedger {
             silent_ns: if is_silent { self.last_grant.as_ns() } else { 0 },
             error: if is_current { String::new() } else { error.to_owned() },
             missing_image: None,
+            versions: if is_current { BTreeMap::new() } else { self.versions.clone() },
         }
     }
 }

@@ -4,6 +4,7 @@
 use std::ffi::{CStr, OsStr};
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -16,16 +17,21 @@ pub const MAGIC: i64 = 0x9123_683e;
 
 const GROUP: u8 = 0x94;
 const RESIZE: Opcode = opcode::write::<Arguments>(GROUP, 3);
+const SYNC: Opcode = opcode::none(GROUP, 8);
 const CREATE_SUBVOLUME: Opcode = opcode::write::<Arguments>(GROUP, 14);
 const DESTROY_SUBVOLUME: Opcode = opcode::write::<Arguments>(GROUP, 15);
+const TREE_SEARCH: Opcode = opcode::read_write::<Arguments>(GROUP, 17);
 const CREATE_SNAPSHOT: Opcode = opcode::write::<Arguments>(GROUP, 23);
 const DEVICE_INFO: Opcode = opcode::read_write::<Arguments>(GROUP, 30);
+const FILE_SYSTEM_INFO: Opcode = opcode::read::<[u64; 128]>(GROUP, 31);
 const SEND: Opcode = opcode::write::<[u64; 9]>(GROUP, 38);
 const SUBVOLUME_INFO: Opcode = opcode::read::<[u64; 63]>(GROUP, 60);
 const LOOP_SET_CAPACITY: Opcode = 0x4c07;
 const LOOP_CONFIGURE: Opcode = 0x4c0a;
 const LOOP_GET_FREE: Opcode = 0x4c82;
 
+const DEVICE_TREE: u64 = 4;
+const DEVICE_EXTENT_KEY: u32 = 204;
 const SNAPSHOT_READ_ONLY: u64 = 2;
 const SEND_NO_FILE_DATA: u64 = 1;
 /// The device ends with its mount, and the image has no second page cache.
@@ -102,6 +108,15 @@ pub fn remove_subvolume(path: &Path) -> io::Result<()> {
     Arguments::ZERO.call_for(path, 8, DESTROY_SUBVOLUME)
 }
 
+/// Commits the file system, and lets the kernel begin to free the space of removed subvolumes. That space is free after
+/// the next commit.
+///
+/// # Errors
+/// The disk fails.
+pub fn commit(path: &Path) -> io::Result<()> {
+    Arguments::ZERO.call(path, SYNC).map(drop)
+}
+
 /// Takes a snapshot. It is on disk when this returns.
 ///
 /// # Errors
@@ -118,14 +133,21 @@ pub fn snapshot(subvolume: &Path, path: &Path, access: SnapshotMode) -> io::Resu
 /// # Errors
 /// One of them does not exist, or the disk fails.
 pub fn has_changed(subvolume: &Path, snapshot: &Path) -> io::Result<bool> {
-    let ctransid = |path| Arguments::ZERO.call(path, SUBVOLUME_INFO).map(|(_, info)| info.number(344));
-    let known = ctransid(snapshot)?;
-    if ctransid(subvolume)? != known {
+    let known = last_change(snapshot)?;
+    if last_change(subvolume)? != known {
         return Ok(true);
     }
     // A change in the page cache may count only when it is written back.
     rustix::fs::syncfs(File::open(subvolume)?)?;
-    Ok(ctransid(subvolume)? != known)
+    Ok(last_change(subvolume)? != known)
+}
+
+/// The number of the transaction that has last changed a subvolume. It rises within a file system.
+///
+/// # Errors
+/// The subvolume does not exist, or the disk fails.
+pub fn last_change(subvolume: &Path) -> io::Result<u64> {
+    Ok(Arguments::ZERO.call(subvolume, SUBVOLUME_INFO)?.1.number(344))
 }
 
 /// Writes what differs between two read-only snapshots, as a send stream of version 1 without the data of files.
@@ -189,6 +211,40 @@ pub fn shrink_image(image: &File, target: &Path, bytes: u64) -> io::Result<()> {
 /// The path is not on btrfs.
 pub fn allocated_bytes(target: &Path) -> io::Result<u64> {
     Ok(device_info(target)?.number(24))
+}
+
+/// The space that writes in the page cache will take. statfs(2) still counts it as free.
+///
+/// # Errors
+/// The path is not on btrfs, or sysfs is not mounted.
+pub fn pending_bytes(target: &Path) -> io::Result<u64> {
+    let (_, info) = Arguments::ZERO.call(target, FILE_SYSTEM_INFO)?;
+    let hex = |range: Range<usize>| String::from_iter(info.0[range].iter().map(|byte| format!("{byte:02x}")));
+    let uuid = [16..20, 20..22, 22..24, 24..26, 26..32].map(hex).join("-");
+    let read = |kind| std::fs::read_to_string(format!("/sys/fs/btrfs/{uuid}/allocation/{kind}/bytes_may_use"));
+    read("data").or_else(|_| read("mixed"))?.trim().parse().map_err(io::Error::other)
+}
+
+/// The end of the last part of its device that a mounted file system has assigned to data or to metadata. It writes
+/// nothing beyond that before it has assigned more. The search begins at `from`, which is also the least result.
+///
+/// # Errors
+/// The path is not on btrfs.
+pub fn allocated_end(target: &Path, from: u64) -> io::Result<u64> {
+    // The lengths of `btrfs_ioctl_search_key`, `btrfs_ioctl_search_header` and `btrfs_dev_extent`.
+    const KEY: usize = 104;
+    const HEADER: usize = 32;
+    const EXTENT: usize = 48;
+    let (device, kind, mut end) = (1_u64.to_ne_bytes(), DEVICE_EXTENT_KEY.to_ne_bytes(), from);
+    loop {
+        let search = Arguments::ZERO.with(0, DEVICE_TREE.to_ne_bytes()).with(8, device).with(16, device);
+        let search = search.with(24, end.to_ne_bytes()).with(32, [0xff; 8]).with(48, [0xff; 8]);
+        let (_, found) = search.with(56, kind).with(60, kind).with(64, [0xff; 4]).call(target, TREE_SEARCH)?;
+        let count = u32::from_ne_bytes(std::array::from_fn(|at| found.0[64 + at]));
+        let Some(last) = (count as usize).checked_sub(1) else { return Ok(end) };
+        let header = KEY + last * (HEADER + EXTENT);
+        end = found.number(header + 16) + u64::from_le(found.number(header + HEADER + 24));
+    }
 }
 
 fn device_info(target: &Path) -> io::Result<Arguments> {

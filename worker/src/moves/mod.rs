@@ -8,13 +8,15 @@ mod source;
 mod target;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_engine::{Engine, Volumes};
-use skep_proto::v1::{MoveOrders, MovePhase, MoveReport};
+use skep_proto::v1::{MoveOrders, MovePhase, MoveReport, NodeFacts, SnapshotSource};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
@@ -28,11 +30,36 @@ use crate::transfer::{SendingPermits, describe};
 /// The pause before a step on the disk is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// Reads the backups from which volumes are recovered.
+pub trait SnapshotReader: Send + Sync + 'static {
+    /// Writes the files of a snapshot into an empty directory. Blocks.
+    ///
+    /// # Errors
+    /// `stop` was cancelled, the repository can't be read, or the directory can't be written.
+    fn restore(
+        &self,
+        source: &SnapshotSource,
+        directory: &Path,
+        stop: CancellationToken,
+        progress: watch::Sender<RestoreProgress>,
+    ) -> skep_engine::Result<()>;
+}
+
+/// How far a restore is.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RestoreProgress {
+    /// The bytes that are written.
+    pub done_bytes: u64,
+    /// The bytes of the snapshot. 0: unknown.
+    pub total_bytes: u64,
+}
+
 /// The moves of this node.
 pub(crate) struct Moves {
     engine: Engine,
     connector: Arc<dyn Connector>,
     images: Arc<Images>,
+    snapshots: Arc<dyn SnapshotReader>,
     facts: Facts,
     pub(crate) standbys: Arc<Standbys>,
     /// The orders that this node has prepared for: a source has frozen the volumes of each move in its last copy.
@@ -48,11 +75,12 @@ impl Moves {
         engine: Engine,
         connector: Arc<dyn Connector>,
         images: Arc<Images>,
+        snapshots: Arc<dyn SnapshotReader>,
         facts: Facts,
         standbys: Arc<Standbys>,
     ) -> Arc<Self> {
         let (orders, sending, has_garbage) = Default::default();
-        let moves = Self { engine, connector, images, facts, standbys, orders, sending, has_garbage };
+        let moves = Self { engine, connector, images, snapshots, facts, standbys, orders, sending, has_garbage };
         moves.report_frozen();
         Arc::new(moves)
     }
@@ -178,6 +206,11 @@ impl Moves {
             facts.moves.get_or_insert_default().frozen_volumes = frozen;
             facts.moves.take_if(|moves| moves.reports.is_empty() && moves.frozen_volumes.is_empty());
         });
+    }
+
+    fn last_report(&self, id: &str) -> MoveReport {
+        let find = |facts: &NodeFacts| facts.moves.as_ref()?.reports.iter().find(|report| report.id == id).cloned();
+        self.facts.read(find).unwrap_or_default()
     }
 
     /// Changes the report about a move.

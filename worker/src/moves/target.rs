@@ -1,23 +1,31 @@
-//! Pulls the volumes of a move from their source, one pass for each order, and installs them after the switch.
+//! Gets the volumes of a move from their source or from a backup, one pass for each order, and installs them after the
+//! switch. [`skep_lifecycle::moves`] decides.
 //!
 //! While the users run, a broken connection starts the copy again. Once they are stopped, it ends the move: they must
 //! not wait for a whole copy. Waits for the source have no deadline of their own, because the managers end a move that
 //! does not advance.
 
+use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder, Retryable as _};
 use prost::Message;
 use skep_engine::Volumes;
-use skep_proto::v1::{CopyVolumeRequest, MoveOrder, MovePhase, TreePiece};
+use skep_lifecycle::moves::{
+    Incoming, InstallStep, LocalCopies, MoveStep, Pass, Preparation, install_step, next_step, preparation,
+};
+use skep_proto::v1::{CopyVolumeRequest, MoveOrder, MovePhase, MovedVolume, SnapshotSource, TreePiece};
 use skep_transfer::TreeReceiver;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
-use super::{Moves, RETRY_DELAY};
+use super::{Moves, RETRY_DELAY, RestoreProgress};
+use crate::standby::StandbyCopy;
 use crate::transfer::{Error, TransferPeer, next_piece};
 
 /// The pauses after broken connections. Together they last as long as a daemon may be away before its node is down.
@@ -32,22 +40,23 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Carries out the orders of a move to this node, and reports the results. Aborted when the move has ended.
 pub(super) async fn receive(moves: Arc<Moves>, id: String) {
-    let mut incoming = IncomingMove { moves, id, streams: Vec::new(), completed_pass: 0 };
-    while let Some(order) = incoming.next_order().await {
-        let result = match order.phase() {
-            MovePhase::Switched => incoming.install(&order).await,
-            _ => incoming.pass(&order).await,
-        };
-        match result {
-            Ok(()) if order.phase() == MovePhase::Switched => return,
-            Ok(()) => incoming.completed_pass = order.pass,
-            Err(error) => {
-                incoming.streams.clear();
-                incoming.moves.report_error(&incoming.id, &error);
-                // The managers end the move, unless they have switched already.
-                incoming.completed_pass = u32::MAX;
-                tokio::time::sleep(RETRY_DELAY).await;
+    let mut incoming = IncomingMove { moves, id, streams: Vec::new() };
+    let mut orders = incoming.moves.orders.subscribe();
+    loop {
+        let order = orders.borrow_and_update().incoming.iter().find(|order| order.id == incoming.id).cloned();
+        let Some(order) = order else { return };
+        let result = match next_step(&order, &incoming.moves.last_report(&order.id), !incoming.streams.is_empty()) {
+            MoveStep::Pass(pass) => Box::pin(incoming.pass(&order, pass)).await,
+            MoveStep::Install => incoming.install(&order).await,
+            MoveStep::Wait => {
+                let Ok(()) = orders.changed().await else { return };
+                Ok(())
             }
+        };
+        if let Err(error) = result {
+            incoming.streams.clear();
+            incoming.moves.report_error(&incoming.id, &error);
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -57,7 +66,6 @@ struct IncomingMove {
     id: String,
     /// One for each volume, after a pass.
     streams: Vec<VolumeStream>,
-    completed_pass: u32,
 }
 
 /// The call for one volume, and its copy.
@@ -75,47 +83,30 @@ struct PassBytes {
 }
 
 impl IncomingMove {
-    /// Waits for an order that is not carried out yet.
-    async fn next_order(&mut self) -> Option<MoveOrder> {
-        let (mut orders, id, completed) = (self.moves.orders.subscribe(), &self.id, self.completed_pass);
-        let is_next =
-            |order: &MoveOrder| order.id == *id && (order.pass > completed || order.phase() == MovePhase::Switched);
-        let orders = orders.wait_for(|orders| orders.incoming.iter().any(is_next)).await.ok()?;
-        orders.incoming.iter().find(|order| is_next(order)).cloned()
-    }
-
-    async fn pass(&mut self, order: &MoveOrder) -> Result<(), Error> {
+    async fn pass(&mut self, order: &MoveOrder, pass: Pass) -> Result<(), Error> {
         // The users must not wait for a download, nor for the changes that they make during one.
         for image in &order.images {
             self.moves.images.ensure(image).await?;
         }
-        let (id, volumes) = (self.id.clone(), order.volumes.clone());
-        let (was_full, sent_bytes) = match order.phase() {
-            _ if !order.standby_id.is_empty() => (false, Box::pin(self.pass_of_standby(order)).await?),
-            _ if order.adopt => {
-                self.moves.on_disk(move |all| volumes.iter().try_for_each(|one| all.require_copy(&one.name))).await?;
-                (true, 0)
-            }
-            MovePhase::Copying => {
+        let (was_full, sent_bytes) = match pass {
+            Pass::CopyLive => {
                 // The managers may go on with the report of an earlier daemon.
                 let mut orders = self.moves.orders.subscribe();
-                let has_advanced = |now: &MoveOrder| now.id == id && now.phase() != MovePhase::Copying;
+                let has_advanced = |now: &MoveOrder| now.id == order.id && now.phase() != MovePhase::Copying;
                 let advanced = async { drop(orders.wait_for(|now| now.incoming.iter().any(has_advanced)).await) };
                 tokio::select! {
                     copied = self.live_pass(order) => copied?,
                     () = advanced => return Err(Error::Restarted),
                 }
             }
-            MovePhase::LastCopy if !self.streams.is_empty() => (false, self.last_pass(order).await?),
-            _ => {
-                let is_complete = self
-                    .moves
-                    .on_disk(move |all| Ok(volumes.iter().all(|one| all.is_incoming_complete(&one.name, &id))));
-                if !is_complete.await? {
-                    return Err(Error::Restarted);
-                }
+            Pass::CopyLast => (false, self.last_pass(order).await?),
+            Pass::ConfirmCopy => self.confirm_copy(order).await.map(|()| (false, 0))?,
+            Pass::PullSnapshot { is_last } => (false, Box::pin(self.pull_snapshot(order, is_last)).await?),
+            Pass::AwaitLeaseEnd => {
+                self.await_lease_end(order).await;
                 (false, 0)
             }
+            Pass::Prepare => self.prepare(order).await.map(|()| (true, 0))?,
         };
         tracing::info!(pass = order.pass, sent_bytes, "a pass is on disk");
         self.moves.report(&self.id, |report| {
@@ -124,24 +115,78 @@ impl IncomingMove {
         Ok(())
     }
 
-    /// Brings the standby copy up to date, and returns the bytes. An adoption waits for the end of the lease instead.
-    async fn pass_of_standby(&mut self, order: &MoveOrder) -> Result<u64, Error> {
-        let standbys = &*self.moves.standbys;
+    async fn local_copies(&self, volume: &MovedVolume) -> Result<LocalCopies, Error> {
+        let (volume, id) = (volume.clone(), self.id.clone());
+        Ok(self.moves.on_disk(move |all| Ok(all.local_copies(&volume, &id))).await?)
+    }
+
+    async fn confirm_copy(&self, order: &MoveOrder) -> Result<(), Error> {
+        for volume in &order.volumes {
+            if self.local_copies(volume).await?.incoming == Incoming::Incomplete {
+                return Err(Error::Restarted);
+            }
+        }
+        Ok(())
+    }
+
+    /// The order of the standby copy may arrive after that of the move.
+    async fn standby_copy(&self, order: &MoveOrder) -> Arc<StandbyCopy> {
         loop {
-            match standbys.copy(&order.standby_id) {
-                Some(copy) if !order.adopt => {
-                    let pass = || copy.pass(standbys, order.phase() == MovePhase::LastCopy);
-                    return pass.retry(RECONNECT).when(|error| matches!(error, Error::Connection(_))).await;
-                }
-                Some(copy) => {
-                    if let Some(lost) = copy.lost_writes(standbys) {
-                        self.moves.report(&self.id, |report| report.lost = Some(lost));
-                        return Ok(0);
-                    }
-                }
-                None => {}
+            match self.moves.standbys.copy(&order.standby_id) {
+                Some(copy) => return copy,
+                None => tokio::time::sleep(STANDBY_POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Brings the standby copy up to date, and returns the bytes.
+    async fn pull_snapshot(&self, order: &MoveOrder, is_last: bool) -> Result<u64, Error> {
+        let copy = self.standby_copy(order).await;
+        let pass = || copy.pass(&self.moves.standbys, is_last);
+        pass.retry(RECONNECT).when(|error| matches!(error, Error::Connection(_) | Error::NeedsResync)).await
+    }
+
+    async fn await_lease_end(&self, order: &MoveOrder) {
+        loop {
+            if let Some(lost) = self.standby_copy(order).await.lost_writes(&self.moves.standbys) {
+                return self.moves.report(&self.id, |report| report.lost = Some(lost));
             }
             tokio::time::sleep(STANDBY_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Makes sure that this node has the chosen copy of each volume.
+    async fn prepare(&self, order: &MoveOrder) -> Result<(), Error> {
+        for volume in &order.volumes {
+            match preparation(volume, &self.local_copies(volume).await?) {
+                Preparation::Ready => {}
+                Preparation::Missing => return Err(Error::NoCopy(volume.name.clone())),
+                Preparation::Restore(snapshot) => self.restore(order, volume, snapshot.cloned()).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the incoming copy of a volume. The work ends when the future is dropped.
+    async fn restore(
+        &self,
+        order: &MoveOrder,
+        volume: &MovedVolume,
+        snapshot: Option<SnapshotSource>,
+    ) -> Result<(), Error> {
+        let (stop, progress) = (CancellationToken::new(), watch::Sender::new(RestoreProgress::default()));
+        let (_cancel, restored) = (stop.clone().drop_guard(), progress.subscribe());
+        let (reader, volume, id) = (Arc::clone(&self.moves.snapshots), volume.clone(), self.id.clone());
+        let subvolume = order.to_subvolume.then(|| id.clone());
+        let fill = move |path: &Path| snapshot.map_or(Ok(()), |source| reader.restore(&source, path, stop, progress));
+        let mut work = pin!(self.moves.on_disk(move |all| all.fill_incoming(&volume, &id, subvolume.as_deref(), fill)));
+        loop {
+            if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
+                return Ok(result?);
+            }
+            let RestoreProgress { done_bytes, total_bytes } = *restored.borrow();
+            self.moves
+                .report(&self.id, |report| (report.examined_bytes, report.total_bytes) = (done_bytes, total_bytes));
         }
     }
 
@@ -238,20 +283,22 @@ impl IncomingMove {
     }
 
     async fn install(&mut self, order: &MoveOrder) -> Result<(), Error> {
-        let (id, adopt, volumes) = (self.id.clone(), order.adopt, order.volumes.clone());
-        let standby_id = order.standby_id.clone();
-        let install = self.moves.on_disk(move |all| {
-            if !standby_id.is_empty() {
-                return all.standby(&standby_id).promote(&volumes);
-            }
-            volumes.iter().try_for_each(|volume| match adopt {
-                true => all.adopt(volume),
-                false => all.install_incoming(volume, &id),
-            })
-        });
-        install.await?;
+        let order = order.clone();
+        self.moves.on_disk(move |all| order.volumes.iter().try_for_each(|one| install(all, &order, one))).await?;
         tracing::info!("the volumes belong to this node");
         self.moves.report(&self.id, |report| (report.installed, report.error) = (true, String::new()));
         Ok(())
+    }
+}
+
+fn install(all: &Volumes, order: &MoveOrder, volume: &MovedVolume) -> skep_engine::Result<()> {
+    loop {
+        match install_step(order, volume, &all.local_copies(volume, &order.id)) {
+            InstallStep::Displace => all.displace(&volume.name)?,
+            InstallStep::Promote => return all.standby(&order.standby_id).promote(volume),
+            InstallStep::TakeIncoming => return all.install_incoming(volume, &order.id),
+            InstallStep::TakeFormer(former) => return all.take_former(volume, former),
+            InstallStep::TakeExisting => return all.adopt(volume),
+        }
     }
 }

@@ -1,35 +1,30 @@
 //! The standby's side: pulls snapshots, compares their hashes, grants the lease, and reports.
 
+use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use prost::Message as _;
-use skep_engine::{StandbyStore, VolumeSnapshot};
+use skep_engine::StandbyStore;
 use skep_lifecycle::standby::StandbyLedger;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{
-    ContainerSpec, LostWrites, MissingImage, SnapshotRequest, StandbyOrder, StandbyReport, TreePiece,
-};
-use skep_transfer::TreeReceiver;
+use skep_proto::v1::{ContainerSpec, LostWrites, MissingImage, SnapshotRequest, StandbyOrder, StandbyReport};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tonic::Streaming;
 
+use super::pull::{PullPosition, Pulled, SnapshotPull};
 use super::{Standbys, now, orders_in, source};
 use crate::assignments::Assignments;
-use crate::transfer::{Error, TransferPeer, describe, next_piece};
+use crate::transfer::{Error, TransferPeer, describe};
 
 /// The time between two requests for a snapshot, and between two checks of the report.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// The same after a snapshot without changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
-/// The longest pause after failures that may repeat a whole copy.
+/// The longest pause after failures that may repeat a resync.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Shorter failures are not reported: a daemon restarts, or does not have its order yet.
 const REPORTED_FAILURES: u32 = 4;
-/// How long the primary may take for one piece. Before the first, it writes its page cache back.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often the time of an unchanged copy is stored.
 const MARK_INTERVAL: Duration = Duration::from_secs(20);
 /// When the hashes are first compared, and again after a failure.
@@ -51,22 +46,21 @@ pub(crate) struct StandbyCopy {
 
 #[derive(Default)]
 struct CopyProgress {
-    peer: TransferPeer,
-    /// The snapshot that the next pass changes; 0: it copies everything.
-    base: u64,
-    /// The subvolume that the last pass has completed. A failed or cancelled pass removes it.
-    branch: Option<VolumeSnapshot>,
+    position: PullPosition,
+    /// When the time of the content was last stored.
     marked: Duration,
 }
 
 /// Keeps a copy up to date, until it is aborted.
 pub(super) async fn follow(standbys: Arc<Standbys>, id: String) {
     let store = standbys.engine.volumes().standby(&id);
-    let load = move || (store.complete_copy(), store.grant_time(), store.is_revoked(), store);
-    let Ok((complete, grant_time, is_revoked, store)) = spawn_blocking(load).await else { return };
+    let load = move || (store.complete_copy(), store.grant_time(), store.is_revoked(), store.versions(), store);
+    let Ok((complete, grant_time, is_revoked, versions, store)) = spawn_blocking(load).await else { return };
     let content_time = complete.map(|(_, time)| time.into());
-    let ledger = StandbyLedger::new(is_revoked, content_time, grant_time.map(Into::into), now()).into();
-    let progress = CopyProgress { base: complete.map_or(0, |(number, _)| number), ..CopyProgress::default() }.into();
+    let mut ledger = StandbyLedger::new(is_revoked, content_time, grant_time.map(Into::into), now());
+    ledger.versions = versions;
+    let position = PullPosition::at(complete.map_or(0, |(number, _)| number));
+    let (ledger, progress) = (ledger.into(), CopyProgress { position, ..CopyProgress::default() }.into());
     let (error, missing_image) = Default::default();
     let copy = Arc::new(StandbyCopy { id: id.clone(), store, ledger, error, missing_image, progress });
     standbys.copies.lock().insert(id, Arc::clone(&copy));
@@ -138,15 +132,16 @@ impl StandbyCopy {
     }
 
     async fn pull(&self, standbys: &Standbys) {
-        let mut failures = 0_u32;
+        let (mut failures, mut reported) = (0_u32, None);
         loop {
             let began = Instant::now();
             let result = self.pass(standbys, false).await;
             failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
             match &result {
-                Ok(_) => self.error.lock().clear(),
-                // Only once, because each text is a log entry.
-                Err(error) if failures == REPORTED_FAILURES => {
+                Ok(_) => (*self.error.lock(), reported) = (String::new(), None),
+                // Only when the kind of error changes, because each text is a log entry.
+                Err(error) if failures >= REPORTED_FAILURES && reported != Some(discriminant(error)) => {
+                    reported = Some(discriminant(error));
                     tracing::warn!(%error, "the standby copy fails");
                     *self.error.lock() = describe(error);
                 }
@@ -154,7 +149,9 @@ impl StandbyCopy {
             }
             let next = match result {
                 Ok(0) => began + IDLE_INTERVAL,
-                Ok(_) | Err(Error::Connection(_)) => began + PASS_INTERVAL,
+                Ok(_) | Err(Error::Connection(_) | Error::NeedsResync | Error::Outgrown) => began + PASS_INTERVAL,
+                // The primary had no work with this call.
+                Err(Error::Paused(_) | Error::Refused(_)) if began.elapsed() < PASS_INTERVAL => began + IDLE_INTERVAL,
                 Err(_) => Instant::now() + MAX_BACKOFF.min(PASS_INTERVAL.saturating_mul(failures)),
             };
             sleep_until(next).await;
@@ -166,45 +163,42 @@ impl StandbyCopy {
     pub(crate) async fn pass(&self, standbys: &Standbys, last: bool) -> Result<u64, Error> {
         let mut progress = self.progress.lock().await;
         let order = self.order(standbys).unwrap_or_default();
-        // A failed pass closes its connection.
-        let mut peer = std::mem::take(&mut progress.peer);
-        let mut client = peer.client(&*standbys.connector, &order.peer_node_id, &order.peer_address)?;
         let (time, asked) = (SystemTime::now(), now());
-        let request = SnapshotRequest { standby_id: self.id.clone(), base: progress.base, last };
-        let mut pieces = timeout(PIECE_TIMEOUT, client.copy_snapshot(request)).await??.into_inner();
-        let header = timeout(PIECE_TIMEOUT, next_piece(&mut pieces)).await??.snapshot.unwrap_or_default();
-        if header.number == 0 || header.volumes != order.volumes || ![0, progress.base].contains(&header.base) {
-            return Err(skep_transfer::Error::Invalid("snapshot").into());
-        }
-        let (store, mut bytes) = (self.store.clone(), 0);
-        if header.number != header.base {
-            let reused = progress.branch.take().filter(|branch| branch.number == header.base);
-            let received = async {
-                let branch = move || reused.map_or_else(|| store.branch(header.base), Ok);
-                let mut branch = spawn_blocking(branch).await??;
-                for name in &order.volumes {
-                    bytes += receive(standbys, &branch, name, &mut pieces).await?;
-                }
-                branch.number = header.number;
-                let (store, names) = (self.store.clone(), order.volumes.clone());
-                Ok::<_, Error>(spawn_blocking(move || store.complete(&branch, &names).map(|()| branch)).await??)
-            };
-            let received = received.await;
-            if received.as_ref().is_err_and(Error::is_mismatch) {
-                progress.base = 0;
+        let pass = SnapshotPull { standbys, store: &self.store, order: &order, last };
+        let Pulled { bytes, versions } = match Box::pin(pass.run(&mut progress.position)).await {
+            Err(Error::Outgrown) => {
+                self.make_room(&mut progress, order.volumes).await?;
+                return Err(Error::Outgrown);
             }
-            (progress.branch, progress.base) = (Some(received?), header.number);
-        }
-        if bytes > 0 || asked.steady >= progress.marked + MARK_INTERVAL {
-            let store = self.store.clone();
-            spawn_blocking(move || store.set_content_time(time)).await??;
+            pulled => pulled?,
+        };
+        let known = self.ledger.lock().versions.clone();
+        if bytes > 0 || versions != known || asked.steady >= progress.marked + MARK_INTERVAL {
+            let (store, mut changed) = (self.store.clone(), versions.clone());
+            changed.retain(|name, version| order.volumes.contains(name) && known.get(name) != Some(version));
+            let mark = move || {
+                store.set_content_time(time)?;
+                changed.iter().try_for_each(|(name, version)| store.set_version(name, *version))
+            };
+            spawn_blocking(mark).await??;
             progress.marked = asked.steady;
         }
-        self.ledger.lock().complete_pass(asked);
-        // The primary takes the next call when it has ended this one.
-        drop(timeout(PIECE_TIMEOUT, pieces.message()).await);
-        progress.peer = peer;
+        let mut ledger = self.ledger.lock();
+        ledger.complete_pass(asked);
+        ledger.versions = versions;
         Ok(bytes)
+    }
+
+    /// Removes the old copies of volumes whose new content fits only without them. Otherwise they would never be
+    /// protected again. The primary has just answered, so these copies are not the last data.
+    async fn make_room(&self, progress: &mut CopyProgress, names: Vec<String>) -> Result<(), Error> {
+        if self.ledger.lock().drop_content() {
+            tracing::warn!("the disk has no room for the changes beside the standby copy, so that is made again");
+            *progress = CopyProgress::default();
+            let store = self.store.clone();
+            spawn_blocking(move || store.discard_all(&names)).await??;
+        }
+        Ok(())
     }
 
     /// Compares the copy with the primary's snapshot from time to time. One that differs is made again.
@@ -235,8 +229,9 @@ impl StandbyCopy {
         let (order, progress) = (self.order(standbys).unwrap_or_default(), self.progress.lock().await);
         let mut client =
             TransferPeer::default().client(&*standbys.connector, &order.peer_node_id, &order.peer_address)?;
-        let request = SnapshotRequest { standby_id: self.id.clone(), base: progress.base, last: false };
-        let own = source::hash(self.store.clone(), order.volumes, progress.base);
+        let base = progress.position.base;
+        let request = SnapshotRequest { standby_id: self.id.clone(), base, ..SnapshotRequest::default() };
+        let own = source::hash(self.store.clone(), order.volumes, base);
         // Passes pause while both nodes make a temporary snapshot.
         let resume = async move {
             sleep(PASS_INTERVAL).await;
@@ -287,29 +282,5 @@ impl StandbyCopy {
         let has_all = failed.is_none();
         *self.missing_image.lock() = failed;
         has_all
-    }
-}
-
-/// Applies the pass for one volume, and writes it to the disk. Returns its bytes.
-async fn receive(
-    standbys: &Standbys,
-    branch: &VolumeSnapshot,
-    name: &str,
-    pieces: &mut Streaming<TreePiece>,
-) -> Result<u64, Error> {
-    let (place, mut bytes) = (branch.incoming(name), 0);
-    let mut receiver = spawn_blocking(move || TreeReceiver::create(&place.content, &place.scratch)).await??;
-    loop {
-        let (piece, volumes) = (timeout(PIECE_TIMEOUT, next_piece(pieces)).await??, standbys.engine.volumes().clone());
-        let is_last = piece.end;
-        bytes += piece.encoded_len() as u64;
-        let apply = move || {
-            volumes.make_room(0);
-            receiver.apply(piece).and_then(|()| if is_last { receiver.sync() } else { Ok(()) }).map(|()| receiver)
-        };
-        receiver = spawn_blocking(apply).await??;
-        if is_last {
-            return Ok(bytes);
-        }
     }
 }

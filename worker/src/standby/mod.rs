@@ -1,10 +1,11 @@
 //! This node's part in standby copies. As the primary of volumes, it holds their lease (`lease`) and sends snapshots
-//! (`source`). As their standby, it grants that lease and pulls the snapshots (`copy`).
+//! (`source`). As their standby, it grants that lease and pulls the snapshots (`copy`, `pull`).
 //!
 //! Both go on with the orders of an earlier daemon, so they need no manager. Only a manager ends a copy or an epoch.
 
 mod copy;
 mod lease;
+mod pull;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use skep_common::labels::BackupPlan;
-use skep_engine::{TaskContainer, VolumeClaims, VolumeInventory, Volumes};
+use skep_engine::{LastBackup, TaskContainer, VolumeClaims, VolumeInventory, Volumes};
 use skep_lifecycle::volume::DATA_VERSION_INTERVAL;
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{MountType, NodeVolumes, VolumeClaim, VolumeFacts};
@@ -148,20 +148,27 @@ async fn apply_plans(volumes: &Volumes, inventory: &VolumeInventory, claims: &Vo
 }
 
 fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
-    let retained = inventory.retained.iter().take(MAX_RETAINED).map(|(name, at)| (name.clone(), at.as_ns())).collect();
     let left = inventory.left.clone().into_iter().take(MAX_LEFT).collect();
-    let mut report = NodeVolumes { removed: inventory.removed.clone(), retained, left, ..NodeVolumes::default() };
+    let mut report = NodeVolumes { removed: inventory.removed.clone(), left, ..NodeVolumes::default() };
+    for (name, (time, version)) in inventory.retained.iter().take(MAX_RETAINED) {
+        report.retained.insert(name.clone(), time.as_ns());
+        report.retained_versions.extend(version.map(|version| (name.clone(), version)));
+    }
     report.incomplete = inventory.incomplete.iter().take(MAX_RETAINED).cloned().collect();
     let mut bytes = report.encoded_len();
     for volume in &inventory.present {
         let (record, usage) = (&volume.record, sizes.get(&volume.record.name));
+        let LastBackup { good, attempt, has_failed } = &volume.backup;
+        let has_target = BackupPlan::has_target(&record.labels);
         let facts = VolumeFacts {
             size_bytes: usage.map(|usage| usage.size),
             changed_ns: usage.map_or(0, |usage| usage.changed.as_ns()),
             shared: record.is_shared(),
             backup_labels: BackupPlan::labels(&record.labels),
-            backup_ns: volume.backup.good.map_or(0, UnixTime::as_ns) / MINUTE_NS * MINUTE_NS,
-            backup_failed: volume.backup.has_failed,
+            backup_ns: good.as_ref().map_or(0, |good| good.started_ns) / MINUTE_NS * MINUTE_NS,
+            backup_failed: *has_failed,
+            backup_attempt_ns: has_target.then(|| attempt.map_or(0, UnixTime::as_ns)),
+            own_backup: good.clone().filter(|good| BackupPlan::is_target(&record.labels, &good.target)),
             created_ns: record.created_ns,
             stack: record.labels.get(skep_proto::STACK_LABEL).map(|stack| format!("{stack:.64}")).unwrap_or_default(),
             is_plain: record.options.is_empty(),
@@ -181,7 +188,7 @@ fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
 
 #[cfg(test)]
 mod tests {
-    use skep_engine::{LastBackup, PresentVolume};
+    use skep_engine::PresentVolume;
     use skep_proto::v1::LocalVolume;
 
     use super::*;

@@ -1,12 +1,11 @@
-//! Finds the changed blocks of a file. The sender remembers a hash of each block that it has sent, so the receiver
-//! never has to read its copy.
+//! Finds the changed blocks of a file. In a move, the sender remembers a hash of each block that it has sent, so the
+//! receiver never has to read its copy. In a resync, the receiver sends these hashes.
 
 use std::fs::File;
 use std::io;
 use std::iter::Peekable;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::vec;
 
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
@@ -28,28 +27,28 @@ pub(crate) fn block_bytes(tree_bytes: u64) -> u64 {
 /// A block of the receiver's copy that is no hole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SentBlock {
-    offset: u64,
+    pub(crate) offset: u64,
     /// The first half of a BLAKE3 hash. Clients of a database choose its content, so a checksum would not do.
-    hash: [u8; 16],
+    pub(crate) hash: [u8; 16],
 }
 
 /// Compares a file with its copy, one chunk after the other.
-pub(crate) struct BlockComparison<'a> {
+pub(crate) struct BlockComparison<'a, I: Iterator> {
     file: &'a File,
     /// The size that the receiver has given its copy. If the file shrinks meanwhile, the rest counts as zeros.
     size: u64,
     block_bytes: u64,
     /// The blocks with data that are not read yet, up to the next hole.
     extent: Range<u64>,
-    old: Peekable<vec::IntoIter<SentBlock>>,
+    old: Peekable<I>,
     new: Vec<SentBlock>,
     buffer: Vec<u8>,
 }
 
-impl<'a> BlockComparison<'a> {
+impl<'a, I: Iterator<Item = SentBlock>> BlockComparison<'a, I> {
     /// `sent`: the blocks of the copy, in ascending order.
-    pub(crate) fn new(file: &'a File, size: u64, block_bytes: u64, sent: Vec<SentBlock>) -> Self {
-        let old = sent.into_iter().peekable();
+    pub(crate) fn new(file: &'a File, size: u64, block_bytes: u64, sent: I) -> Self {
+        let old = sent.peekable();
         Self { file, size, block_bytes, extent: 0..0, old, new: Vec::new(), buffer: Vec::new() }
     }
 
@@ -87,6 +86,11 @@ impl<'a> BlockComparison<'a> {
             Kind::Data(FileData { offset: start + run.start as u64, content: self.buffer[run].to_vec().into() })
         };
         Ok(Some((length, changed.into_iter().map(data).collect())))
+    }
+
+    /// The blocks that were read since the last call.
+    pub(crate) fn take_blocks(&mut self) -> Vec<SentBlock> {
+        std::mem::take(&mut self.new)
     }
 
     /// The blocks that the copy has after all steps.

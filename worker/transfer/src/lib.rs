@@ -1,6 +1,7 @@
 //! Keeps a copy of a directory tree on another node up to date, in passes: [`TreeSender`] turns the changes since its
 //! last pass into messages, and [`TreeReceiver`] applies them. Called by the worker when a volume moves. For a standby
-//! copy, [`send_snapshot`] takes the place of the sender. All calls block.
+//! copy, [`send_snapshot`] takes the place of the sender, or [`resync_snapshot`] if the receiver has a copy of unknown
+//! content. All calls block.
 //!
 //! The copy has the same owners, modes, times, extended attributes, links and holes. Nothing is trusted: containers
 //! change the tree while it is read, and the messages may come from a hostile node. Each step is relative to an open
@@ -25,7 +26,8 @@ use std::path::PathBuf;
 
 pub use receive::TreeReceiver;
 pub use send::{PassKind, TreeSender};
-pub use snapshot::{ChangedPaths, ChangesAt, hash_tree, send_snapshot};
+pub use snapshot::{ChangedPaths, ChangesAt, hash_tree, index_tree, resync_snapshot, send_snapshot};
+pub use walk::measure_tree;
 
 /// Size limit of an encoded piece in bytes. A sender's pieces stay below it.
 pub const MAX_PIECE_BYTES: usize = 2 << 20;

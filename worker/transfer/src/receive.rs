@@ -20,7 +20,7 @@ use crate::walk::{Pinned, total_length};
 use crate::{Error, attributes};
 
 /// The kernel's limit for the bytes of a name.
-const MAX_NAME_BYTES: usize = 255;
+pub(crate) const MAX_NAME_BYTES: usize = 255;
 
 /// The receiving side of one copy.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! Walks a tree, and sends what differs from the receiver's copy. The sender remembers exactly what it has sent, so a
 //! pass over a tree that no longer changes makes the copy equal, whatever happened during the passes before it.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -16,7 +16,7 @@ use skep_proto::v1::{NamedFile, RegularFile, SpecialFile, TreeChange, TreePiece}
 
 use crate::blocks::{self, BlockComparison, SentBlock};
 use crate::fingerprint::{Fingerprint, Horizon};
-use crate::walk::{ENTRY_BYTES, Pinned, measure, unreadable};
+use crate::walk::{ENTRY_BYTES, Pinned, measure_tree, unreadable};
 use crate::{Error, MAX_PIECE_BYTES, attributes};
 
 /// A piece is sent when it has this many bytes.
@@ -79,8 +79,7 @@ impl TreeSender {
     /// # Errors
     /// The tree can't be read, is too deep, or contains another file system.
     pub fn new(path: &Path) -> Result<Self, Error> {
-        let top = Pinned::top(path).map_err(unreadable(path))?;
-        let total_bytes = measure(&top, Path::new("/"), 0, &mut HashSet::new())?;
+        let total_bytes = measure_tree(path)?;
         let (top, files) = (SentDirectory::default(), HashMap::new());
         Ok(Self { path: path.to_owned(), total_bytes, top, files, last_number: 0, passes: 0 })
     }
@@ -148,7 +147,7 @@ impl<'a> PieceBuffer<'a> {
         if self.bytes >= PIECE_BYTES { self.flush() } else { Ok(()) }
     }
 
-    fn examined(&mut self, bytes: u64) -> Result<(), Error> {
+    pub(crate) fn examined(&mut self, bytes: u64) -> Result<(), Error> {
         self.piece.examined_bytes = self.piece.examined_bytes.saturating_add(bytes);
         if self.since.elapsed() >= PIECE_INTERVAL { self.flush() } else { Ok(()) }
     }
@@ -283,7 +282,8 @@ impl SendingWalk<'_, '_> {
     ) -> Result<Vec<SentBlock>, Error> {
         let (file, size) = (pinned.open().map_err(unreadable(path))?, pinned.metadata.size());
         self.output.push(Kind::Open(RegularFile { number, size }))?;
-        let mut comparison = BlockComparison::new(&file, size, blocks::block_bytes(self.sender.total_bytes), sent);
+        let block_bytes = blocks::block_bytes(self.sender.total_bytes);
+        let mut comparison = BlockComparison::new(&file, size, block_bytes, sent.into_iter());
         while let Some((read, changes)) = comparison.step().map_err(unreadable(path))? {
             changes.into_iter().try_for_each(|change| self.output.push(change))?;
             self.output.examined(read)?;

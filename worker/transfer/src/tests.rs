@@ -81,7 +81,7 @@ impl Mirror {
     }
 }
 
-fn writable(path: &Path) -> io::Result<File> {
+pub(crate) fn writable(path: &Path) -> io::Result<File> {
     File::options().write(true).create(true).truncate(false).open(path)
 }
 
@@ -160,7 +160,7 @@ fn only_changed_blocks_travel() {
     }
 }
 
-fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
+pub(crate) fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
     Ok(fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, length)?)
 }
 

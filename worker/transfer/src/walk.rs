@@ -99,9 +99,17 @@ pub(crate) fn unreadable(path: &Path) -> impl Fn(io::Error) -> Error {
     move |source| Error::Read { path: path.to_owned(), source }
 }
 
+/// The bytes that a copy of the tree at `path` needs.
+///
+/// # Errors
+/// The tree can't be read, is too deep, or contains another file system.
+pub fn measure_tree(path: &Path) -> Result<u64, Error> {
+    measure(&Pinned::top(path).map_err(unreadable(path))?, Path::new("/"), 0, &mut HashSet::new())
+}
+
 /// The bytes that a copy of a directory's entries needs. `linked`: the files with several names that are counted
 /// already.
-pub(crate) fn measure(directory: &Pinned, path: &Path, depth: usize, linked: &mut HashSet<u64>) -> Result<u64, Error> {
+fn measure(directory: &Pinned, path: &Path, depth: usize, linked: &mut HashSet<u64>) -> Result<u64, Error> {
     let mut bytes = 0_u64;
     for name in directory.open_directory(depth).map_err(unreadable(path))?.1 {
         let path = path.join(&name);

@@ -41,7 +41,7 @@ pub(crate) struct Args {
     /// Stop each task after its successor runs, and wait until all run elsewhere
     #[arg(long)]
     wait: bool,
-    /// Move the volumes that keep tasks on the nodes without asking; waits if there are any
+    /// Move the volumes that keep tasks on the nodes without asking; implies --wait
     #[arg(long)]
     move_volumes: bool,
     /// Also stop tasks that can run on no other node; the command then ends with an error
@@ -74,7 +74,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
         }
     }
     let (move_volumes, left_down) = consent(args, &nodes)?;
-    let query = DrainQuery { start_first: args.wait || move_volumes, move_volumes, with };
+    let query = DrainQuery { start_first: args.wait || args.move_volumes || move_volumes, move_volumes, with };
     let mut moves = Vec::new();
     for drained in &nodes {
         let started = client.nodes().drain(&drained.node, &query).await?;

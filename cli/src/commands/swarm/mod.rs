@@ -1,7 +1,6 @@
 //! `skep swarm`: creates, joins and leaves a swarm; its tokens and settings.
 
 mod backup;
-mod backups;
 mod ca;
 mod flags;
 mod server;
@@ -16,7 +15,6 @@ use skep_common::Hinted;
 use skep_model::docker::{NodeSpecRoleEnum as Role, SwarmSpec};
 use skep_model::swarm::{InitRequest, JoinRequest, SwarmSettings};
 
-use crate::binary::Binary;
 use crate::installer::{self, BinaryFlags};
 use crate::ui::output::line;
 use crate::ui::prompt;
@@ -53,11 +51,6 @@ pub(crate) enum Command {
     Update(SettingFlags),
     /// Display and rotate the root CA
     Ca(ca::Ca),
-    /// Save the whole state of the swarm to an encrypted file
-    Backup(backup::Backup),
-    /// Back up the state, all volumes and the images without a registry, by a schedule
-    #[command(subcommand)]
-    Backups(backups::Command),
     /// Make a swarm again from a backup, with this node as its first manager
     Restore(backup::Restore),
     /// Give up this manager's state, and become a worker of the swarm that has replaced it
@@ -152,7 +145,7 @@ enum TokenRole {
 }
 
 /// Runs a command.
-pub(crate) async fn run(binary: &dyn Binary, client: &Client, command: Command) -> Result<()> {
+pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     match command {
         Command::Init(args) => init(client, args).await,
         Command::Join(args) => join(client, args).await,
@@ -170,9 +163,7 @@ pub(crate) async fn run(binary: &dyn Binary, client: &Client, command: Command) 
         }
         Command::Update(settings) => update(client, &settings).await,
         Command::Ca(args) => ca::run(client, args).await,
-        Command::Backup(args) => backup::backup(binary, client, args).await,
-        Command::Backups(command) => backups::run(client, command).await,
-        Command::Restore(args) => backup::restore(binary, client, args).await,
+        Command::Restore(args) => backup::restore(client, args).await,
         Command::Follow => backup::follow(client).await,
     }
 }

@@ -14,12 +14,16 @@ pub(super) async fn usage(client: &Client, filters: &[String], verbose: bool, fo
         bail!("invalid filter {other:?}: write it like node=n2");
     }
     let usage = client.system().disk_usage(&Filters::parse(filters)?).await?;
-    let kinds = [
+    let mut kinds = vec![
         ("Images", usage.image_usage.totals),
         ("Containers", usage.container_usage.totals),
         ("Local Volumes", usage.volume_usage.totals),
         ("Build Cache", usage.build_cache_usage),
     ];
+    if let Some(image) = usage.btrfs_image {
+        let totals = StorageTotals { total_count: 1, active_count: 1, total_size: image.size, reclaimable: 0 };
+        kinds.push(("Btrfs Image", totals));
+    }
     let mut table = Table::new(&kinds);
     table.column("Type", "TYPE", |(kind, _)| kind).essential();
     table.column("TotalCount", "TOTAL", |(_, totals)| totals.total_count);
@@ -57,7 +61,10 @@ fn objects(usage: DiskUsage) -> Vec<(&'static str, String, i64)> {
     });
     let volumes = usage.volume_usage.items.into_iter();
     let volumes = volumes.map(|volume| ("volume", volume.name, volume.usage_data.map_or(0, |usage| usage.size)));
-    images.chain(containers).chain(volumes).collect()
+    let parts = usage.btrfs_image.into_iter();
+    let parts = parts.flat_map(|image| [("used", image.size.saturating_sub(image.unused)), ("reserved", image.unused)]);
+    let parts = parts.map(|(part, bytes)| ("btrfs image", part.to_owned(), bytes.cast_signed()));
+    images.chain(containers).chain(volumes).chain(parts).collect()
 }
 
 /// Removes unused objects. Containers go first, because that leaves their networks, volumes and images unused.

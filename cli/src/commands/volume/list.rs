@@ -8,6 +8,7 @@ use skep_model::conditions::SubjectKind;
 use skep_model::volume::{SwarmVolume, Volume, VolumeState};
 
 use super::backup;
+use crate::ui::backups::volumes_of_swarm;
 use crate::ui::human;
 use crate::ui::output::{ListArgs, warning};
 use crate::ui::style::Tone;
@@ -57,14 +58,17 @@ pub(super) async fn run(client: &Client, args: &ListArgs, all: bool) -> Result<(
     let shows_swarm = is_table && (all || args.is_for_terminal());
     let asks_for_field = |format: &String| SWARM_FIELDS.iter().any(|field| format.contains(field));
     let known = match shows_swarm || args.format.as_ref().is_some_and(asks_for_field) {
-        true => super::of_swarm(client).await,
+        true => volumes_of_swarm(client).await,
         false => Some(Vec::new()),
     };
     if all && known.is_none() {
         warning("the managers are unreachable: the list lacks states, sizes, users, and missing volumes");
     }
     let known = known.unwrap_or_default();
-    let rows = rows(&list.volumes, &known, shows_swarm && args.filters.is_empty());
+    let mut rows = rows(&list.volumes, &known, shows_swarm && args.filters.is_empty());
+    if shows_swarm && !all && args.filters.is_empty() {
+        rows.retain(|row| row.known.is_none_or(|known| known.copy_of.is_none()));
+    }
     let shows_swarm = shows_swarm && !known.is_empty();
     // Docker has no such column, so it is shown only if it has a value.
     let has_backups = rows.iter().any(|row| row.last_backup().is_some());

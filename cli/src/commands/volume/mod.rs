@@ -1,27 +1,19 @@
 //! `skep volume`: manages volumes.
 
 mod backup;
+mod inspect;
 mod list;
 mod moves;
-mod place;
 mod recover;
-
-use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
-use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters};
-use skep_common::Hinted;
 use skep_model::docker::VolumeCreateRequest;
-use skep_model::volume::{SwarmVolume, VolumeState};
 
 use crate::flags::parse;
 use crate::ui::output::{ListArgs, line};
 use crate::ui::{batch, human, prompt};
-
-/// How long to wait for a manager that may have no quorum.
-const SWARM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Manage volumes
 #[derive(Debug, Subcommand)]
@@ -41,12 +33,6 @@ pub(crate) enum Command {
         #[arg(default_value = "")]
         name: String,
     },
-    /// Back up a volume: encrypted, and only what has changed. restic can read the repository, too
-    Backup(backup::BackupArgs),
-    /// List the backups of a volume
-    Backups(backup::ListArgs),
-    /// Restore a backup into a new or empty volume
-    Restore(backup::RestoreArgs),
     /// Continue with the newest copy of a volume that is missing, or whose node is down
     Recover(recover::Args),
     /// Move a volume to another node; its services stop only for the last changes
@@ -56,11 +42,11 @@ pub(crate) enum Command {
     Ls {
         #[command(flatten)]
         list: ListArgs,
-        /// On a manager: list the volumes of all nodes, such as n2/data, with their nodes, sizes and users
+        /// On a manager: list the volumes of all nodes, such as n2/data, and also their earlier copies
         #[arg(short, long)]
         all: bool,
     },
-    /// Display detailed information on one or more volumes
+    /// Display detailed information on one or more volumes; on a manager, with all their copies
     Inspect {
         /// Format output: 'json' or a template
         #[arg(short, long)]
@@ -107,13 +93,10 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             };
             line(api.create(&request).await?.name)
         }
-        Command::Backup(args) => backup::back_up(client, args).await,
-        Command::Backups(args) => backup::list(client, &args).await,
         Command::Recover(args) => recover::run(client, args).await,
         Command::Move(args) => moves::run(client, args).await,
-        Command::Restore(args) => backup::restore(client, args).await,
         Command::Ls { list, all } => list::run(client, &list, all).await,
-        Command::Inspect { format, volumes } => inspect(client, &volumes, format.as_deref()).await,
+        Command::Inspect { format, volumes } => inspect::run(client, &volumes, format.as_deref()).await,
         Command::Rm { force, volumes } => batch::change(&volumes, |volume| api.remove(volume, force)).await,
         Command::Prune { all, filters, force } => {
             let which = match all {
@@ -129,24 +112,4 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             line(format!("Total reclaimed space: {}", human::decimal_size(pruned.space_reclaimed.unwrap_or(0) as f64)))
         }
     }
-}
-
-/// Describes volumes. The error names the node of one that is elsewhere.
-async fn inspect(client: &Client, volumes: &[String], format: Option<&str>) -> Result<()> {
-    let Err(error) = batch::inspect(client, ObjectKind::Volume, volumes, format).await else { return Ok(()) };
-    let known = of_swarm(client).await.unwrap_or_default();
-    let is_local = |volume: &SwarmVolume| volume.is_here && volume.state != VolumeState::Retained;
-    let is_elsewhere = |name: &String| !known.iter().any(|volume| is_local(volume) && volume.name == *name);
-    let is_meant = |volume: &&SwarmVolume| {
-        volume.state == VolumeState::Ready && volumes.contains(&volume.name) && is_elsewhere(&volume.name)
-    };
-    let Some(SwarmVolume { name, node, .. }) = known.iter().find(is_meant) else { return Err(error) };
-    Err(Hinted::new(format!("{error:#}"), format!("it is on another node: skep volume inspect {node}/{name}")).into())
-}
-
-/// What the managers know about volumes. `None` if the node is no manager, or gets no answer from the others: the
-/// commands work without a swarm.
-async fn of_swarm(client: &Client) -> Option<Vec<SwarmVolume>> {
-    let answer = tokio::time::timeout(SWARM_TIMEOUT, client.volumes().of_swarm()).await;
-    answer.ok().and_then(Result::ok)
 }

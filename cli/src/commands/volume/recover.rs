@@ -1,6 +1,5 @@
 //! `skep volume recover`: shows the newest copy of a lost volume, asks, and waits for its services.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::Result;
@@ -8,8 +7,6 @@ use skep_client::Client;
 use skep_model::recovery::{RecoveryRequest, RepositoryAccess};
 
 use crate::ui::backups::{LOSS, plan_recovery, recover, secrets};
-use crate::ui::moves::{persistently, wait_for_services};
-use crate::ui::output::line;
 use crate::ui::prompt;
 
 /// Flags of `recover`.
@@ -51,12 +48,5 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
     if !args.yes {
         prompt::require_consent(LOSS)?;
     }
-    recover(client, &args.volume, &request, &plan).await?;
-    let mut services = BTreeSet::new();
-    for copy in &plan.copies {
-        let read = async || persistently(|| client.volumes().get_move(&copy.volume)).await;
-        wait_for_services(async || Ok(read().await?.shortfalls)).await?;
-        services.extend(read().await?.services);
-    }
-    services.iter().try_for_each(|service| line(format!("service {service} uses it there")))
+    recover(client, &args.volume, &request, &plan).await
 }

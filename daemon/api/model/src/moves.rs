@@ -28,8 +28,10 @@ pub struct MoveStatus {
     pub source: String,
     /// The host name of the node that gets them.
     pub target: String,
-    /// Nothing is copied.
+    /// Nothing is copied from the source.
     pub adopt: bool,
+    /// The volumes were lost, and continue with a backup or an earlier copy.
+    pub recovery: bool,
     /// A standby copy has taken over, and may lack the writes from this time on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_from: Option<String>,

@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+/// When backups are made unless the user chooses a schedule: each night at three.
+pub const DEFAULT_SCHEDULE: &str = "0 3 * * *";
+
 /// Where and when a swarm is backed up. In a request, a missing member keeps its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
@@ -61,6 +64,26 @@ pub struct RepositoryAccess {
     pub secrets: BTreeMap<String, String>,
 }
 
+/// The body of `POST /swarm/backups/save`.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmSaveRequest {
+    /// It is created if it is missing.
+    pub repository: RepositoryAccess,
+    /// The number of snapshots to keep. 0: all.
+    pub keep: u32,
+}
+
+/// A new snapshot of the state of a swarm, with the images that no registry has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SavedSwarm {
+    /// The id of the snapshot.
+    pub snapshot: String,
+    /// What has failed nevertheless.
+    pub errors: Vec<String>,
+}
+
 /// The body of `POST /swarm/backups/restore`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
@@ -108,8 +131,13 @@ pub struct RecoveryPlan {
 pub struct RecoveredCopy {
     /// The name of the volume.
     pub volume: String,
+    /// Its name on the new node, under which `GET /swarm/moves/{name}` shows the progress. It differs only for a
+    /// global service.
+    pub continues_as: String,
     /// Describes the copy, for example `the standby copy`.
     pub source: String,
-    /// What was written after this time is lost. `None`: everything is.
+    /// What was written after this time is lost. `None`: the copy is current, or there is none.
     pub time: Option<String>,
+    /// The copies that were not chosen, the newest first. Of the snapshots, only one is listed.
+    pub others: Vec<crate::volume::VolumeCopy>,
 }

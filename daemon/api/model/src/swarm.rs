@@ -143,6 +143,9 @@ pub struct Restored {
     pub autolock: bool,
     /// The volumes and directories of services whose nodes have not answered.
     pub lost_volumes: Vec<String>,
+    /// The repository of the backup has no backups of volumes.
+    #[serde(default)]
+    pub state_only: bool,
 }
 
 /// A line of `GET /swarm/changes`.

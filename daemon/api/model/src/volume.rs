@@ -102,10 +102,10 @@ pub struct BackupRequest {
     pub from: String,
     /// For a restore: replaces the content of the volume.
     pub force: bool,
-    /// For a restore: an existing volume with this name is kept as `NAME-former-TIME`.
-    pub displace: bool,
-    /// For a restore: those of these volumes that are new get into one subvolume, as a standby copy needs it.
-    pub together: Vec<String>,
+    /// Set by the leader, to its time in Unix nanoseconds: the node begins the backup in the volume's labels if that is
+    /// due, and answers at once.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scheduled_at: Option<i64>,
 }
 
 /// A line in the answer to a backup or restore: the progress every second, and at the end the result or an error.
@@ -175,6 +175,21 @@ pub struct Snapshot {
     pub time: String,
     /// The host name of the machine that made it.
     pub host: String,
+    /// Orders the snapshots of a volume by the age of their data. Absent: an earlier version of Skep made it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_version: Option<DataVersion>,
+}
+
+/// Tells which of two copies of a volume has newer data, whatever the clocks of their nodes showed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DataVersion {
+    /// Differs between volumes with the same name. The other members order only versions with the same one.
+    pub lineage: u32,
+    /// Rises with each move, failover and recovery.
+    pub epoch: u64,
+    /// Rises within an epoch while tasks use the volume.
+    pub generation: u64,
 }
 
 /// The result of a restore.
@@ -228,6 +243,46 @@ pub struct SwarmVolume {
     /// Absent: it asks for no standby copy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub standby: Option<VolumeStandby>,
+    /// All copies that the managers know, the newest first. Empty: no service follows it from node to node.
+    pub copies: Vec<VolumeCopy>,
+    /// The name of the volume among whose `Copies` this one is. Absent: it is a volume of its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy_of: Option<String>,
+}
+
+/// One copy of a volume, on a node or in a repository.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct VolumeCopy {
+    /// What it is for.
+    pub role: CopyRole,
+    /// The host name of its node, or its repository.
+    pub location: String,
+    /// The name of the volume on that node, or the id of the snapshot. Empty: it has none, or that is unknown.
+    pub name: String,
+    /// It has all writes before this time. Absent: it is current, or the time is unknown.
+    pub content_at: Option<String>,
+    /// A recovery could use it now. A repository is not read for this answer.
+    pub available: bool,
+}
+
+/// What a copy of a volume is for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum CopyRole {
+    /// Tasks use it.
+    Primary,
+    /// The primary is replicated to it.
+    Standby,
+    /// A former primary or standby has kept it.
+    Retained,
+    /// It is a snapshot in a repository.
+    Backup,
+    /// It has the name of the volume, but the managers did not put it there. No recovery chooses it.
+    #[default]
+    Unverified,
+    /// A move or a restore that has failed has left it.
+    Incomplete,
 }
 
 /// The copy of a volume on a second node.

@@ -60,6 +60,8 @@ pub(super) fn recovery() -> Vec<Row<SharedContext<RecoveryContext>>> {
         skep(Post, "/swarm/backups", recovery::enable, Administration, Never),
         skep(Delete, "/swarm/backups", recovery::disable, Administration, Never),
         skep(Post, "/swarm/backups/rounds", recovery::begin_round, Administration, Never),
+        skep(Post, "/swarm/backups/save", recovery::save, Administration, Never),
+        skep(Post, "/swarm/backups/snapshots", recovery::snapshots, Administration, Never),
         skep(Post, "/swarm/backups/restore", recovery::restore, Administration, Never),
         skep(Post, "/swarm/recoveries/{name}", recovery::recover, Administration, Never),
     ]
@@ -100,7 +102,6 @@ pub(super) fn swarm() -> Vec<Row<SharedContext<SwarmContext>>> {
         docker(Get, "/swarm/unlockkey", swarm::unlock_key, Administration, Never),
         docker(Post, "/swarm/unlock", swarm::unlock, Administration, Never),
         skep(Post, "/swarm/settings", swarm::settings, Administration, Never),
-        skep(Post, "/swarm/backup", backup::backup, Administration, Never),
         skep(Post, "/swarm/restore", backup::restore, Administration, Never),
         skep(Post, "/swarm/follow", backup::follow, Administration, Never),
         skep(Get, "/swarm/volumes", volumes::swarm::list, Read(On::Swarm), Never),

@@ -1,12 +1,11 @@
-//! `/swarm/backup`, `/swarm/restore` and `/swarm/follow`: the whole state of the swarm, with the key of its CA and all
-//! secrets. Only Skep has these requests; `skep swarm backup` encrypts what it gets.
+//! `/swarm/restore` and `/swarm/follow`. Only Skep has these requests.
 //!
-//! A caller needs the same access as for a container with root's rights. `POST` also for reading, so that a proxy that
-//! passes only requests that read does not give the keys away.
+//! `/swarm/restore` takes the decrypted content of the backup files that earlier versions wrote. `recovery` has the
+//! restore from a repository.
 
 use axum::Json;
 use axum::extract::Request;
-use http::{StatusCode, header};
+use http::StatusCode;
 use http_body_util::{BodyExt, Limited};
 use skep_model::swarm::RestoreQuery;
 
@@ -18,22 +17,7 @@ use crate::{ApiError, Swarm, convert, swarm};
 /// Size limit of a backup in bytes. The client accepts as much.
 const MAX_BACKUP: usize = 256 << 20;
 
-/// Returns the whole state of the swarm, with the key of its CA and all secrets.
-#[cfg_attr(test, utoipa::path(
-    post, path = "/swarm/backup", operation_id = "SwarmBackup",
-    responses((status = 200, description = "The backup, which is not encrypted.", content_type = "application/octet-stream")),
-))]
-pub(crate) async fn backup(swarm: Swarm) -> Result<([(header::HeaderName, &'static str); 1], Vec<u8>), ApiError> {
-    // Only a manager has the state.
-    swarm.control().await?;
-    let backup = swarm.cluster.backup(swarm.caller.name.clone()).await?;
-    if backup.len() > MAX_BACKUP {
-        return Err(ApiError::unsupported(format!("the swarm's state is larger than {} MiB", MAX_BACKUP >> 20)));
-    }
-    Ok(([(header::CONTENT_TYPE, "application/octet-stream")], backup))
-}
-
-/// Creates a swarm from a backup, with this node as its only manager.
+/// Creates a swarm from the decrypted backup file of an earlier version, with this node as its only manager.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/restore", operation_id = "SwarmRestore",
     params(RestoreQuery),

@@ -7,17 +7,17 @@ use axum::extract::State;
 use axum::response::Response;
 use futures::stream;
 use skep_model::recovery::{
-    RecoveryPlan, RecoveryRequest, SwarmBackupSettings, SwarmBackupStatus, SwarmRestoreRequest,
+    RecoveryPlan, RecoveryRequest, RepositoryAccess, SavedSwarm, SwarmBackupSettings, SwarmBackupStatus,
+    SwarmRestoreRequest, SwarmSaveRequest,
 };
-use skep_model::volume::{BackupMessage, BackupProgress};
-use tokio::sync::watch;
+use skep_model::volume::{BackupMessage, BackupProgress, Snapshot};
 
 use crate::backends::{BackupOrder, Restore, Restored, SwarmRecovery};
 use crate::convert::write;
 use crate::protocol::body::{JsonBody, SortedJson};
 use crate::protocol::params::{Params, Path};
 use crate::protocol::stream::json_stream;
-use crate::volumes::backups::PROGRESS_PERIOD;
+use crate::volumes::backups::{PROGRESS_PERIOD, snapshot_out};
 use crate::{ApiError, Swarm};
 
 type Backend = State<Arc<dyn SwarmRecovery>>;
@@ -72,6 +72,34 @@ pub(crate) async fn begin_round(swarm: Swarm, backend: Backend) -> StatusAnswer 
     answer(&swarm, backend, Some(BackupOrder::BeginRound)).await
 }
 
+/// Backs up the state, with the key of the CA and all secrets, and the images without a registry to a given repository.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/backups/save", operation_id = "SwarmBackupsSave",
+    request_body = SwarmSaveRequest,
+    responses((status = 200, description = "The new snapshot.", body = SavedSwarm)),
+))]
+pub(crate) async fn save(
+    swarm: Swarm,
+    State(backend): Backend,
+    JsonBody(request): JsonBody<SwarmSaveRequest>,
+) -> Result<SortedJson<SavedSwarm>, ApiError> {
+    swarm.control().await?;
+    Ok(SortedJson(backend.save_swarm(request, swarm.caller.name.clone()).await?))
+}
+
+/// Lists the snapshots of a swarm's state in a repository. The node needs no swarm for that.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/backups/snapshots", operation_id = "SwarmBackupsSnapshots",
+    request_body = RepositoryAccess,
+    responses((status = 200, description = "The snapshots, the oldest first.", body = Vec<Snapshot>)),
+))]
+pub(crate) async fn snapshots(
+    State(backend): Backend,
+    JsonBody(repository): JsonBody<RepositoryAccess>,
+) -> Result<SortedJson<Vec<Snapshot>>, ApiError> {
+    Ok(SortedJson(backend.swarm_snapshots(repository).await?.iter().map(snapshot_out).collect()))
+}
+
 /// Creates a swarm with the state and the images in a repository, with this node as its only manager.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/backups/restore", operation_id = "SwarmBackupsRestore",
@@ -93,7 +121,7 @@ pub(crate) async fn restore(
     Ok(SortedJson(restored))
 }
 
-/// Finds the newest copy of a lost volume. With a confirmation, makes that copy the volume.
+/// Finds the newest copy of a lost volume. With a confirmation, starts the move that makes this copy the volume.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/recoveries/{name}", operation_id = "VolumeRecover",
     request_body = RecoveryRequest,
@@ -107,15 +135,15 @@ pub(crate) async fn recover(
 ) -> Result<Response, ApiError> {
     swarm.control().await?;
     request.node = swarm.resolve_self(request.node).await;
-    let (sender, progress) = watch::channel(BackupProgress::default());
-    let work = Box::pin(async move { backend.recover(volume, request, sender).await });
-    Ok(json_stream(stream::unfold(Some((work, progress)), |state| async move {
-        let (mut work, progress) = state?;
+    let work = Box::pin(async move { backend.recover(volume, request).await });
+    // A repository may take minutes to list its snapshots.
+    Ok(json_stream(stream::unfold(Some(work), |work| async move {
+        let mut work = work?;
         let (line, goes_on) = match tokio::time::timeout(PROGRESS_PERIOD, &mut work).await {
             Ok(Ok(plan)) => (BackupMessage::<RecoveryPlan>::Done(plan), false),
             Ok(Err(error)) => (BackupMessage::Failed { error: error.message }, false),
-            Err(_) => (BackupMessage::Progress { progress: progress.borrow().clone() }, true),
+            Err(_) => (BackupMessage::Progress { progress: BackupProgress::default() }, true),
         };
-        Some((format!("{}\n", write(&line)), goes_on.then_some((work, progress))))
+        Some((format!("{}\n", write(&line)), goes_on.then_some(work)))
     })))
 }

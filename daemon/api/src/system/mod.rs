@@ -60,6 +60,8 @@ pub(crate) async fn usage(
     let total: u64 = cache.iter().map(|item| item.size).sum();
     let reclaimable: u64 = cache.iter().filter(|item| !item.shared).map(|item| item.size).sum();
     let cache = build::cache(&cache);
+    let pool = store.engine.volumes().clone();
+    let btrfs_image = tokio::task::spawn_blocking(move || pool.image_bytes()).await.unwrap_or_default();
     Ok(Json(json!({
         "LayersSize": usage.total, "Images": images, "Containers": containers,
         "Volumes": volumes, "BuildCache": cache, "BuilderSize": total,
@@ -78,5 +80,7 @@ pub(crate) async fn usage(
         "BuildCacheUsage": {
             "TotalCount": cache.len(), "ActiveCount": 0, "TotalSize": total, "Reclaimable": reclaimable, "Items": cache,
         },
+        // Docker has no such field, and its clients ignore it.
+        "BtrfsImage": btrfs_image.map(|(size, unused)| json!({"Size": size, "Unused": unused})),
     })))
 }

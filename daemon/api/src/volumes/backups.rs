@@ -11,12 +11,15 @@ use axum::response::Response;
 use futures::{FutureExt as _, future, stream};
 use http::StatusCode;
 use serde::Serialize;
-use skep_backup::{Backups, Choice, ExistingContent, Run, Secrets, Work};
+use skep_backup::{Backups, Choice, Run, Secrets, Work};
 use skep_common::labels::{self, BackupPlan, Labels, Timetable};
+use skep_domain::volumes::schedule;
 use skep_engine::{Engine, Error};
 use skep_model::volume::{
-    BackupMessage, BackupProgress, BackupRequest, BackupRun, BackupStatus, RestoredVolume, Snapshot, VolumeStatus,
+    BackupMessage, BackupProgress, BackupRequest, BackupRun, BackupStatus, DataVersion, RestoredVolume, Snapshot,
+    VolumeStatus,
 };
+use skep_proto::time::UnixTime;
 use skep_proto::v1::LocalVolume;
 
 use crate::convert::write;
@@ -142,7 +145,10 @@ fn explain(error: Error) -> ApiError {
     responses((status = 200, description = "Lines of JSON, each with one message.", body = BackupMessage<BackupRun>)),
 ))]
 pub(crate) async fn back_up(job: Job) -> Result<Response, ApiError> {
-    job.engine.volumes().find(&job.volume).map_err(explain)?;
+    let volume = job.engine.volumes().find(&job.volume).map_err(explain)?;
+    if let Some(scheduled_ns) = job.request.scheduled_at {
+        return start_scheduled(&job.backups, &volume, scheduled_ns).await;
+    }
     let plan = if job.request.is_of_swarm { plan_of_swarm(&job)? } else { plan(&job)? };
     let Job { engine, backups, volume, request } = job;
     let save = !request.schedule.is_empty();
@@ -152,6 +158,17 @@ pub(crate) async fn back_up(job: Job) -> Result<Response, ApiError> {
     let work = backups.back_up(&volume, plan, secrets(&request), save)?;
     let measure = async move { engine.containers().size_of_volume(&volume).await.ok() };
     Ok(respond(work, measure, |run| run_out(&run)))
+}
+
+/// Answers the leader, which may not have the report of the last backup yet.
+async fn start_scheduled(backups: &Backups, volume: &LocalVolume, scheduled_ns: i64) -> Result<Response, ApiError> {
+    let earlier = [volume.created_ns, backups.last_attempt_ns(&volume.name)];
+    if !schedule::is_due(&volume.labels, &earlier, UnixTime::from_ns(scheduled_ns)) {
+        return Err(ApiError::conflict(format!("no backup of volume {} is due", volume.name)));
+    }
+    backups.start_scheduled(&volume.name, scheduled_ns).await?;
+    let started = BackupMessage::<BackupRun>::Progress { progress: BackupProgress::default() };
+    Ok(json_stream(stream::iter([format!("{}\n", write(&started))])))
 }
 
 /// Ends the schedule of a volume's backups.
@@ -193,14 +210,9 @@ pub(crate) async fn restore(swarm: Swarm, job: Job) -> Result<Response, ApiError
     let plan = plan(&job)?;
     let is_unclaimed = super::swarm::is_unclaimed(&swarm, &job.engine, &job.volume).await;
     let secrets = secrets(&job.request);
-    let BackupRequest { snapshot, from, force, displace, together, .. } = job.request;
-    let existing = match (displace, force) {
-        (true, _) => ExistingContent::Displace,
-        (false, true) => ExistingContent::Replace,
-        (false, false) => ExistingContent::Refuse,
-    };
+    let BackupRequest { snapshot, from, force, .. } = job.request;
     let choice = Choice { id: snapshot, volume: if from.is_empty() { job.volume.clone() } else { from } };
-    let work = job.backups.restore(&job.volume, &plan, secrets, choice, existing, together)?;
+    let work = job.backups.restore(&job.volume, &plan, secrets, choice, force)?;
     Ok(respond(work, future::ready(None), move |restored| RestoredVolume {
         is_unclaimed,
         snapshot: snapshot_out(&restored.snapshot),
@@ -240,8 +252,14 @@ fn respond<T: Send + 'static, R: Serialize + 'static>(
     json_stream(lines)
 }
 
-fn snapshot_out(snapshot: &skep_backup::Snapshot) -> Snapshot {
-    Snapshot { id: snapshot.id(), time: snapshot.time.to_string(), host: snapshot.hostname.clone() }
+pub(crate) fn snapshot_out(snapshot: &skep_backup::Snapshot) -> Snapshot {
+    // The identity of the version stays here: with it, a node could pass other data off as the volume's.
+    let data_version = snapshot.data_version.map(|version| DataVersion {
+        lineage: version.lineage(),
+        epoch: version.epoch,
+        generation: version.generation,
+    });
+    Snapshot { id: snapshot.id(), time: snapshot.time.to_string(), host: snapshot.hostname.clone(), data_version }
 }
 
 fn run_out(run: &Run) -> BackupRun {
@@ -265,12 +283,12 @@ pub(crate) fn status(backups: &Backups, volume: &LocalVolume, known_ns: i64) -> 
         return None;
     }
     let history = history.unwrap_or_default();
-    let since = history.runs.last().map_or(volume.created_ns, |run| run.started_ns);
-    let next = plan.as_ref().ok().and_then(|plan| skep_backup::due(plan.as_ref()?, since, clock::now_ns()));
+    let earlier = [volume.created_ns, backups.last_attempt_ns(&volume.name)];
+    let next = schedule::next_backup(&volume.labels, &earlier, UnixTime::from_ns(clock::now_ns()));
     let known = (known_ns != 0).then(|| BackupRun { time: clock::rfc3339(known_ns), ..BackupRun::default() });
     let backup = BackupStatus {
         last_good: history.last_good.as_ref().filter(|own| own.ended_ns >= known_ns).map(run_out).or(known),
-        next: next.map(clock::rfc3339),
+        next: next.map(|next| clock::rfc3339(next.as_ns())),
         error: plan.err().map(|error| error.to_string()),
         runs: history.runs.iter().map(run_out).collect(),
     };

@@ -22,7 +22,7 @@ pub(crate) async fn start(
     JsonBody(MoveRequest { node, adopt, force }): JsonBody<MoveRequest>,
 ) -> Result<SortedJson<MoveStatus>, ApiError> {
     let node = swarm.resolve_self(node).await;
-    let request = v1::MoveVolumeRequest { volume, node, adopt, force, lost_volumes: Vec::new() };
+    let request = v1::MoveVolumeRequest { volume, node, adopt, force, recovery: Default::default() };
     Ok(SortedJson(status(swarm.control().await?.move_volume(swarm.call(request)).await?.into_inner())))
 }
 
@@ -63,6 +63,7 @@ fn status(view: v1::VolumeMoveView) -> MoveStatus {
         source: view.source,
         target: view.target,
         adopt: record.adopt,
+        recovery: record.is_recovery,
         lost_from: record.lost.map(|lost| clock::rfc3339(lost.from_ns)),
         lost_until: record.lost.filter(|lost| lost.until_ns != 0).map(|lost| clock::rfc3339(lost.until_ns)),
         pass: record.pass,

@@ -1,7 +1,7 @@
 //! `/swarm/volumes`: the volumes of all nodes as the managers know them, and what that means for requests to one node.
 
 use skep_engine::{Engine, VolumeClaims};
-use skep_model::volume::{SwarmVolume, VolumeStandby, VolumeState};
+use skep_model::volume::{CopyRole, SwarmVolume, VolumeCopy, VolumeStandby, VolumeState};
 use skep_proto::v1;
 use tonic::Code;
 
@@ -32,7 +32,6 @@ fn volume_out(view: v1::VolumeView, own_node_id: &str) -> SwarmVolume {
         v1::VolumeState::Retained => VolumeState::Retained,
     };
     let facts = view.facts.unwrap_or_default();
-    let time = |ns: i64| (ns != 0).then(|| clock::rfc3339(ns));
     SwarmVolume {
         name: view.name,
         node: view.hostname,
@@ -53,7 +52,27 @@ fn volume_out(view: v1::VolumeView, own_node_id: &str) -> SwarmVolume {
         needs_recovery: view.needs_recovery,
         last_backup: time(facts.backup_ns),
         last_backup_failed: facts.backup_failed,
+        copies: view.copies.into_iter().map(volume_copy).collect(),
+        copy_of: Some(view.copy_of).filter(|name| !name.is_empty()),
     }
+}
+
+/// A copy of a volume as clients get it.
+pub fn volume_copy(view: v1::CopyView) -> VolumeCopy {
+    let role = match view.role() {
+        v1::CopyRole::Primary => CopyRole::Primary,
+        v1::CopyRole::Standby => CopyRole::Standby,
+        v1::CopyRole::Retained => CopyRole::Retained,
+        v1::CopyRole::Backup => CopyRole::Backup,
+        v1::CopyRole::Unverified => CopyRole::Unverified,
+        v1::CopyRole::Incomplete => CopyRole::Incomplete,
+    };
+    let v1::CopyView { location, name, content_ns, is_available, .. } = view;
+    VolumeCopy { role, location, name, content_at: time(content_ns), available: is_available }
+}
+
+fn time(unix_ns: i64) -> Option<String> {
+    (unix_ns != 0).then(|| clock::rfc3339(unix_ns))
 }
 
 /// On a manager, ends a volume that this node does not have: one that is missing, or a directory. Returns whether there

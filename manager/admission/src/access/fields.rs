@@ -57,6 +57,7 @@ const LABELS: &[&str] = &[
     labels::VOLUME_SHARED.name,
     labels::VOLUME_STANDBY.name,
     labels::VOLUME_STANDBY_MAX_LAG.name,
+    labels::VOLUME_SIZE.name,
     // These commands run only in a container whose mount has them. That does not hold for `after`, which outlives it.
     labels::BACKUP_ARCHIVE.name,
     labels::BACKUP_DUMP.name,

@@ -2,6 +2,7 @@
 
 use skep_common::text;
 use skep_domain::facts::subject;
+use skep_domain::volumes::has_catalogue;
 use skep_domain::volumes::moves::{MAX_MOVES, MAX_VOLUMES};
 use skep_proto::formats::{DISK_CONSUMERS, STANDBY_IMAGES};
 use skep_proto::id::{NodeId, ServiceId, TaskId, is_container_id};
@@ -13,7 +14,7 @@ use skep_proto::v1::{
 };
 
 use super::checked::{MAX_NAME_CHARS, Reporter, error_status};
-use super::volumes::past;
+use super::volumes::{past, without_catalogue};
 
 /// The most faults of a node. Honest nodes report those of 32 volumes, 32 backups, 16 limits and 24 routes.
 const MAX_FAULTS: usize = 128;
@@ -58,6 +59,7 @@ pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
     // A lie delays the stop of a task by its drain timeout at most.
     busy_task_ids.truncate(MAX_BUSY_TASKS);
     busy_task_ids.retain(|id| source.state.task(TaskId::new(id)).is_some_and(|task| task.http_port.is_some()));
+    let volumes = volumes.map(|report| super::volumes::volumes(report, source.now));
     NodeFacts {
         busy_task_ids,
         blocked_node_ids,
@@ -65,7 +67,7 @@ pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
         id: source.node_id.to_string(),
         meta: None,
         faults: checked_faults(faults, source),
-        volumes: volumes.map(|report| super::volumes::volumes(report, source.now)),
+        volumes: if has_catalogue(source.state) { volumes } else { volumes.map(without_catalogue) },
         moves: moves.map(|moves| checked_moves(moves, source)),
         standby: standby.map(|standby| checked_standby(standby, source)),
         images: checked_image_answers(images),
@@ -117,7 +119,7 @@ fn checked_moves(MoveFacts { reports, frozen_volumes }: MoveFacts, source: &Repo
     }
 }
 
-/// Only the reports of the two nodes of a standby copy are read. The standby can't cause a failover from a healthy node.
+/// Only the reports of the two nodes of a copy are read. The standby can't cause a failover from a healthy node.
 fn checked_standby(facts: StandbyFacts, source: &Reporter<'_>) -> StandbyFacts {
     let StandbyFacts { unsupported, copies, mut unanswered_epochs } = facts;
     let can_store_images = source.state.cluster().is_none_or(|cluster| cluster.wire_version >= STANDBY_IMAGES);
@@ -125,14 +127,22 @@ fn checked_standby(facts: StandbyFacts, source: &Reporter<'_>) -> StandbyFacts {
         name: text::line(&name, MAX_NAME_CHARS),
         error: text::line(&error, MAX_FAULT_CHARS),
     };
-    let check = |StandbyReport { id, is_current, content_ns, epoch, silent_ns, error, missing_image }| StandbyReport {
-        missing_image: missing_image.filter(|_| can_store_images).map(check_image),
-        id: text::line(&id, MAX_NAME_CHARS),
-        is_current,
-        content_ns: past(content_ns, source.now),
-        epoch,
-        silent_ns: past(silent_ns, source.now),
-        error: text::line(&error, MAX_FAULT_CHARS),
+    let most_versions = if has_catalogue(source.state) { MAX_VOLUMES } else { 0 };
+    let check = |StandbyReport { id, is_current, content_ns, epoch, silent_ns, error, missing_image, versions }| {
+        StandbyReport {
+            versions: versions
+                .into_iter()
+                .take(most_versions)
+                .filter(|(name, _)| name.len() <= MAX_NAME_CHARS)
+                .collect(),
+            missing_image: missing_image.filter(|_| can_store_images).map(check_image),
+            id: text::line(&id, MAX_NAME_CHARS),
+            is_current,
+            content_ns: past(content_ns, source.now),
+            epoch,
+            silent_ns: past(silent_ns, source.now),
+            error: text::line(&error, MAX_FAULT_CHARS),
+        }
     };
     unanswered_epochs.truncate(MAX_STANDBYS);
     let copies = copies.into_iter().take(MAX_STANDBYS).map(check).collect();

@@ -1,8 +1,11 @@
 //! The rule for the volumes that a node reports.
 
+use std::collections::BTreeMap;
+
 use skep_common::labels::BackupPlan;
+use skep_common::text;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{NodeVolumes, VolumeFacts};
+use skep_proto::v1::{NodeVolumes, OwnBackup, VolumeFacts};
 
 /// The most volumes of one node, as in its engine.
 const MAX_VOLUMES: usize = 10_000;
@@ -10,14 +13,25 @@ const MAX_VOLUMES: usize = 10_000;
 const MAX_BYTES: usize = 400 << 10;
 /// The longest name of a volume, in bytes.
 const MAX_NAME: usize = 255;
+/// The most characters of a repository.
+const MAX_TARGET_CHARS: usize = 2048;
 /// The largest size in bytes. Clients add up those of many volumes.
 const MAX_SIZE: u64 = 1 << 56;
 
 /// Leaves out what is invalid or too much. The report is partial then, so that no volume counts as missing because of
 /// that.
 pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
-    let NodeVolumes { present, mut removed, mut partial, retained, left, mut incomplete, free_bytes, restored: _ } =
-        report;
+    let NodeVolumes {
+        present,
+        mut removed,
+        mut partial,
+        retained,
+        mut retained_versions,
+        left,
+        mut incomplete,
+        free_bytes,
+        restored: _,
+    } = report;
     let mut bytes = 0;
     let mut fits = |more: usize| {
         bytes += more;
@@ -27,7 +41,9 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
     removed.retain(|name| is_name(name) && fits(name.len()));
     let retained = retained.into_iter().take(MAX_VOLUMES);
     let retained = retained.filter(|(name, _)| is_name(name) && fits(name.len()));
-    let retained = retained.map(|(name, at_ns)| (name, past(at_ns, now))).collect();
+    let retained: BTreeMap<_, _> = retained.map(|(name, at_ns)| (name, past(at_ns, now))).collect();
+    // The catalogue decides how far a version is believed.
+    retained_versions.retain(|name, _| retained.contains_key(name) && fits(name.len()));
     let left = left.into_iter().take(MAX_VOLUMES);
     let left = left.filter(|(name, service)| is_name(name) && is_name(service) && fits(name.len() + service.len()));
     let left = left.collect();
@@ -47,10 +63,18 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
             is_plain,
             data_version,
             subvolume,
+            backup_attempt_ns,
+            own_backup,
         } = facts;
         // `volumes::backups` decides whether the next node of the volume runs this plan.
         let backup_labels = BackupPlan::labels(&backup_labels);
+        let own_backup = own_backup.map(|OwnBackup { target, started_ns, version }| OwnBackup {
+            target: text::line(&target, MAX_TARGET_CHARS),
+            started_ns: past(started_ns, now),
+            version,
+        });
         let size = name.len()
+            + own_backup.as_ref().map_or(0, |backup| backup.target.len())
             + stack.len()
             + subvolume.len()
             + backup_labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
@@ -66,12 +90,33 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
             is_plain,
             data_version,
             subvolume,
+            backup_attempt_ns: backup_attempt_ns.map(|at_ns| past(at_ns, now)),
+            own_backup,
         };
         (is_name(&name) && fits(size)).then_some((name, facts))
     });
-    let present: std::collections::BTreeMap<_, _> = checked.collect();
+    let present: BTreeMap<_, _> = checked.collect();
     partial |= present.len() < count;
-    NodeVolumes { present, removed, partial, retained, left, incomplete, free_bytes, restored: false }
+    NodeVolumes {
+        present,
+        removed,
+        partial,
+        retained,
+        retained_versions,
+        left,
+        incomplete,
+        free_bytes,
+        restored: false,
+    }
+}
+
+/// Leaves out what managers of an earlier version can't store.
+pub(super) fn without_catalogue(mut report: NodeVolumes) -> NodeVolumes {
+    report.retained_versions.clear();
+    for facts in report.present.values_mut() {
+        (facts.backup_attempt_ns, facts.own_backup) = (None, None);
+    }
+    report
 }
 
 /// A time in the far future becomes unknown. It is not replaced by `now`, which would differ with each report.

@@ -236,7 +236,7 @@ macro_rules! secrets_and_configs {
                     routes::check_secret(state, name, None)?;
                     if skep_domain::volumes::swarm_backups::enabled(state).and_then(|backups| backups.settings).is_some_and(|settings| settings.secret == name) {
                         let message = format!("secret '{name}' is in use by the backups of the swarm");
-                        let hint = "give them another one, or run: skep swarm backups disable";
+                        let hint = "give them another one, or run: skep backup disable";
                         return Err(Error::InUse(skep_common::Hinted::new(message, hint).into()));
                     }
                 }

@@ -49,10 +49,14 @@ pub(crate) fn holder(state: &State) -> Option<String> {
     Some(node.name().to_owned())
 }
 
-/// For a restored state: makes its manager the only voter, unless one of the others `answers`. Lost voters could never
-/// confirm a change.
+/// For a restored state: makes its manager the only voter, unless it forms a majority with those that
+/// `answer`. Without one, nobody holds the address, and no change of the list is ever confirmed.
 pub fn with_sole_voter(state: &State, manager: &NodeId, answers: impl Fn(&str) -> bool) -> Option<Action> {
-    let floating = of(state).filter(|floating| !floating.voters.iter().any(|voter| answers(&voter.node_id)))?;
+    let floating = of(state)?;
+    let is_alive = |voter: &&FloatingVoter| voter.node_id == manager.as_str() || answers(&voter.node_id);
+    if floating.voters.iter().filter(is_alive).count() > floating.voters.len() / 2 {
+        return None;
+    }
     let voters = vec![voter(state, &*state.node(manager)?)];
     let floating = FloatingIp { voters, version: floating.version + 1, confirmed_ns: 0, ..floating };
     Some(Action::put(Routing { floating: Some(floating), ..Arc::unwrap_or_clone(stored(state)) }))

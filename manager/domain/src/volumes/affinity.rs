@@ -62,6 +62,9 @@ impl VolumeAffinity {
             let Some(id) = task.node_id().and_then(|node_id| consumer.global_id(&binding, node_id)) else { continue };
             let volume = state.volume(VolumeId::new(&id));
             inputs.extend([AffinityInput::Volume(id), AffinityInput::Copies(binding.source)]);
+            if let Some(volume) = volume.as_ref().filter(|volume| volume.blocks_tasks()) {
+                return Self::Moving(volume.id.clone());
+            }
             if let Some(volume) = volume.filter(|volume| is_lost(state, volume) || mismatch(state, volume).is_some()) {
                 return Self::Blocked(explain::missing(state, &volume, &Holders::new()));
             }
@@ -112,13 +115,14 @@ impl VolumeAffinity {
     ) -> Self {
         let bindings = consumer.bindings(container, slot);
         inputs.extend(bindings.iter().map(|binding| AffinityInput::Volume(binding.source.clone())));
-        let is_moving = |binding: &&Binding| {
-            let volume = state.volume(VolumeId::new(&binding.source));
-            // After the switch, the new node has yet to report the volume.
-            volume.is_some_and(|volume| volume.blocks_tasks() || volume.moving.is_some() && is_lost(state, &volume))
-        };
-        if let Some(binding) = bindings.iter().find(is_moving) {
-            return Self::Moving(binding.source.clone());
+        // After the switch, the new node has yet to report the volume.
+        let is_moving =
+            |volume: &Arc<Volume>| volume.blocks_tasks() || volume.moving.is_some() && is_lost(state, volume);
+        let objects =
+            |binding: &Binding| [state.volume(VolumeId::new(&binding.source)), consumer.volume(state, binding, slot)];
+        if let Some(volume) = bindings.iter().flat_map(objects).flatten().find(is_moving) {
+            inputs.insert(AffinityInput::Volume(volume.id.clone()));
+            return Self::Moving(volume.id.clone());
         }
         let has_own_volume = bindings
             .iter()

@@ -6,7 +6,7 @@
 
 use skep_common::labels::{BACKUP_SUSPENDED, BACKUP_TARGET, BackupPlan, Labels};
 use skep_proto::id::VolumeId;
-use skep_proto::v1::{Action, BackupPlanRequest, Role, Volume, VolumeFacts};
+use skep_proto::v1::{Action, BackupPlanRequest, DataVersion, OwnBackup, Role, Volume, VolumeFacts};
 use skep_state::State;
 
 use super::reports::is_lost;
@@ -29,7 +29,7 @@ pub fn confirmed_plan(volume: &Volume) -> Option<BackupPlan> {
     BackupPlan::parse(&volume.backup_labels).ok()?.filter(|_| !volume.backup_unconfirmed)
 }
 
-/// The arguments of `skep volume backup` that set a suspended plan again, with all its options. `None`: the plan is not
+/// The arguments of `skep backup enable` that set a suspended plan again, with all its options. `None`: the plan is not
 /// suspended, or it has characters that a user could not check.
 pub fn arguments_to_resume(volume: &Volume) -> Option<String> {
     let plan = Some(&volume.backup_labels).filter(|plan| plan.contains_key(BACKUP_SUSPENDED.name))?;
@@ -39,7 +39,7 @@ pub fn arguments_to_resume(volume: &Volume) -> Option<String> {
         shlex::try_quote(value).ok().map(String::from).filter(|quoted| !quoted.contains(char::is_control))
     };
     let flags: Option<String> = given.map(|(flag, value)| Some(format!("--{flag}={} ", quote(value)?))).collect();
-    Some(format!("{}-- {}", flags?, quote(plan.get(BACKUP_TARGET.name)?)?))
+    Some(format!("{}--repository={}", flags?, quote(plan.get(BACKUP_TARGET.name)?)?))
 }
 
 /// Orders the plan for a new node. Once a node has applied it, changes that users make there count.
@@ -57,12 +57,27 @@ pub(super) fn follow(state: &State, volume: &mut Volume, copy: Option<&VolumeFac
         Some(copy) if !volume.backup_pending => adopt(state, volume, &copy.backup_labels),
         _ => {}
     }
-    // The next node must not begin a repository where it lacks the disk of the old one.
-    if let Some(copy) = copy.filter(|copy| copy.backup_ns != 0 && !copy.backup_failed)
-        && let Ok(Some(plan)) = BackupPlan::parse(&copy.backup_labels)
-    {
-        volume.used_backup_target = plan.target;
-    }
+}
+
+/// Remembers the newest backup that a primary has reported. The next one continues its schedule, and must not begin a
+/// new repository where it lacks the disk of the old one.
+pub(super) fn record_backup(volume: &mut Volume, copy: &VolumeFacts) {
+    let age = |backup: &OwnBackup| (backup.version.map(DataVersion::position), backup.started_ns);
+    let reported = copy.own_backup.clone().or_else(|| backup_of_earlier_version(copy));
+    volume.own_backup = reported.into_iter().chain(volume.own_backup.take()).max_by_key(age);
+}
+
+/// Such a node reports only the time of its last backup.
+fn backup_of_earlier_version(copy: &VolumeFacts) -> Option<OwnBackup> {
+    let is_good = copy.backup_attempt_ns.is_none() && copy.backup_ns != 0 && !copy.backup_failed;
+    let plan = BackupPlan::parse(&copy.backup_labels).ok()?.filter(|_| is_good)?;
+    Some(OwnBackup { target: plan.target, started_ns: copy.backup_ns, version: None })
+}
+
+/// When the last good backup of a volume began, on any node, in Unix nanoseconds. 0: none is known.
+pub(super) fn last_backup_ns(state: &State, volume: &Volume) -> i64 {
+    let own_ns = volume.own_backup.as_ref().map_or(0, |backup| backup.started_ns);
+    own_ns.max(super::swarm_backups::result_of(state, volume).good_ns)
 }
 
 /// Takes the plan that a user has changed on the volume's node.

@@ -9,7 +9,7 @@ use skep_common::labels::VOLUME_SHARED;
 use skep_common::template::{self, Field};
 use skep_proto::id::{NodeId, VolumeId};
 use skep_proto::v1::service_spec::Mode;
-use skep_proto::v1::{ContainerSpec, Mount, MountType, Service, ServiceSpec, Task, Volume};
+use skep_proto::v1::{ContainerSpec, Mount, MountType, Service, ServiceSpec, Task, Volume, VolumeKind};
 use skep_state::State;
 
 use super::reports;
@@ -197,6 +197,21 @@ pub fn reads_node_files(spec: &ServiceSpec) -> bool {
 /// Whether a volume is that of a global service on one node. It keeps no task from another node.
 pub fn is_of_global(volume: &Volume) -> bool {
     volume.service().is_some_and(|service| volume.id == slot_id(service, &volume.node_id, volume.name()))
+}
+
+/// The id that the volume of a global service has on another node. `None`: it is no such volume.
+pub fn global_id(volume: &Volume, node_id: &NodeId) -> Option<String> {
+    let service = volume.service().filter(|_| is_of_global(volume))?;
+    Some(slot_id(service, node_id, volume.name()))
+}
+
+/// The slot that follows a volume which is for one service only. `None`: it is for all, or for a global service.
+pub(super) fn owning_slot(volume: &Volume) -> Option<u64> {
+    let (owner, _) = volume.id.split_once(':')?;
+    match volume.kind() {
+        VolumeKind::Slot => owner.rsplit_once('.')?.1.parse().ok().filter(|_| !is_of_global(volume)),
+        VolumeKind::Copy | VolumeKind::Directory | VolumeKind::Named => Some(1),
+    }
 }
 
 /// Whether a volume is that of the slot of a task. `service`: the name of the task's service.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use skep_common::Hinted;
-use skep_common::labels::{BACKUP_CONTAINER, BackupPlan, Failover};
+use skep_common::labels::{BACKUP_CONTAINER, BackupPlan, Failover, VOLUME_SIZE};
 use skep_proto::id::{OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Mount, MountType, ServiceSpec, Volume, VolumeKind};
@@ -101,9 +101,8 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
             };
             let obstacle = standby_obstacle(state, consumer, mount, failover).map(finding);
             let price = "has a standby copy: database writes are slower, and a failover loses the last seconds";
-            findings
-                .notes
-                .push(obstacle.clone().unwrap_or_else(|| finding(format!("volume {} {price}", mount.source))));
+            let note = format!("volume {} {price}; {}", mount.source, stated_size(mount));
+            findings.notes.push(obstacle.clone().unwrap_or_else(|| finding(note)));
             findings.warnings.extend(obstacle);
         }
         findings.refusals.extend(changed_options(state, consumer).map(finding));
@@ -114,6 +113,14 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
         findings.refusals.extend(refusal.map(|Hinted { message, hint }| finding(format!("{message}; {hint}"))));
     }
     findings
+}
+
+/// How much a volume with a standby can hold.
+fn stated_size(mount: &Mount) -> String {
+    match mount.volume.as_ref().and_then(|options| VOLUME_SIZE.read(&options.labels)) {
+        Some(size) => format!("{} are reserved for it", super::explain::size(size.0.unsigned_abs())),
+        None => format!("it grows with the free disk space, unless {} reserves some", VOLUME_SIZE.name),
+    }
 }
 
 /// Why a mount may not get the standby copy that it asks for.

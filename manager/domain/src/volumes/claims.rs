@@ -11,9 +11,11 @@ use skep_state::{Difference, State};
 use super::binding::is_of_global;
 use super::data_versions;
 use super::mounters::{Mounters, name_prefixes};
+use super::pair::Pair;
 use super::records::{changed_reports, changed_specs};
 use super::reports::{is_lost, read_report};
 use crate::nodes::node_state;
+use crate::round::dirty::changed_in;
 
 /// With more nodes, the data versions of global services do not advance with time. That costs two log entries for each
 /// node and minute.
@@ -40,10 +42,10 @@ pub fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
             || state.stack(StackId::new(&volume.stack)).is_some();
         if volume.kind() == VolumeKind::Named {
             claim.named = true;
-            claim.backup_ns =
-                volume.moved_backup_ns.max(crate::volumes::swarm_backups::result_of(state, volume).good_ns);
+            claim.backup_ns = super::backups::last_backup_ns(state, volume);
+            claim.reserved_bytes = volume.reserved_bytes();
             claim.data_version = data_versions::expected(volume);
-            claim.used_backup_target.clone_from(&volume.used_backup_target);
+            claim.used_backup_target = volume.own_backup.clone().unwrap_or_default().target;
             // A new node gets the plan only when `backups::follow` has judged it.
             claim.backup_pending = volume.backup_pending && volume.backup_node_id == volume.node_id;
             if claim.backup_pending {
@@ -67,7 +69,7 @@ pub fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
                 claims.insert(name.clone(), VolumeClaim { needed, superseded, ..VolumeClaim::default() });
             }
         }
-        for name in report.leftovers().filter(|name| may_be_lost(state, name)) {
+        for name in report.leftovers().filter(|name| may_be_lost(state, name, node_id)) {
             let claim = claims.entry(name.clone()).or_default();
             (claim.needed, claim.may_be_lost) = (true, true);
         }
@@ -75,15 +77,19 @@ pub fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
     claims.into_iter().map(|(name, claim)| VolumeClaim { name, ..claim }).collect()
 }
 
-/// Whether a retained copy may be the last data of a volume: it is missing, on a node that is away, or its standby is
-/// not complete.
-pub fn may_be_lost(state: &State, name: &str) -> bool {
+/// Whether the retained copy of a node may be the last data of a volume: that is missing, on a node that is away, or
+/// its standby is not complete.
+pub fn may_be_lost(state: &State, name: &str, node_id: &NodeId) -> bool {
     state.volume(VolumeId::new(name)).is_some_and(|volume| {
         is_lost(state, &volume)
-            || volume.standby.as_ref().is_some_and(|standby| !standby.former.is_empty())
+            || volume.node_id() != node_id && awaits_standby(state, &volume)
             || data_versions::mismatch(state, &volume).is_some()
             || state.node(volume.node_id()).is_some_and(|node| node_state(&node) != NodeState::Ready)
     })
+}
+
+fn awaits_standby(state: &State, volume: &Volume) -> bool {
+    volume.standby.is_some() && Pair::of(state, volume).is_none_or(|pair| pair.content_at().is_none())
 }
 
 /// Whether a missing directory means that data is lost. The deployment that creates a service may begin with an empty
@@ -126,7 +132,9 @@ pub fn affected_nodes(state: &State, difference: &Difference) -> BTreeSet<OwnedN
     }
     let has_other_nodes =
         difference.nodes.iter().any(|(old, new)| old.as_deref().map(node_state) != new.as_deref().map(node_state));
-    if has_other_nodes || !difference.volumes.is_empty() || changed_reports(difference).next().is_some() {
+    let has_other_reports =
+        changed_in(&difference.node_facts, |facts| (&facts.volumes, &facts.standby)).next().is_some();
+    if has_other_nodes || has_other_reports || !difference.volumes.is_empty() {
         let keeps =
             |facts: &&Arc<NodeFacts>| facts.volumes.as_ref().is_some_and(|report| report.leftovers().next().is_some());
         let retaining_nodes = state.facts_with_retained_copies().chain(changed_reports(difference).filter(keeps));

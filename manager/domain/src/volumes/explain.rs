@@ -31,8 +31,8 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
         }
     };
     if volume.kind() == VolumeKind::Slot {
-        let restore = if state.node(volume.node_id()).is_some() { "restore it on that node, or " } else { "" };
-        let hint = format!("{restore}let the replica start without this data: skep volume rm {id}");
+        let hint =
+            format!("run `skep volume recover {id}`, or let the replica start without this data: skep volume rm {id}");
         return Hinted::new(format!("volume {id} is missing: {why}"), hint);
     }
     if volume.kind() == VolumeKind::Directory {
@@ -55,14 +55,19 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
         ),
         None => why,
     };
-    if mismatch.is_some() {
-        let hint = format!("restore a backup, or choose among the data on {}: {adopt}", holders(state, others));
+    if let Some(mismatch) = mismatch {
+        let choice = format!("choose among the data on {}: {adopt}", holders(state, others));
+        let hint = match mismatch {
+            // The managers have no record of the newer copy, so a recovery would not take it.
+            Mismatch::Superseded(_) => choice,
+            Mismatch::Replaced | Mismatch::Older => format!("run `skep volume recover {id}`, or {choice}"),
+        };
         return Hinted::new(format!("volume {name} is missing: {why}"), hint);
     }
     match others.is_empty() {
         true => Hinted::new(
             format!("volume {name} is missing: {why}"),
-            format!("run `skep volume recover {name}`, or start with an empty one: skep volume rm {id}"),
+            format!("run `skep volume recover {id}`, or start with an empty one: skep volume rm {id}"),
         ),
         false => Hinted::new(
             format!("volume {name} is missing: {why}, but the name exists on {}", holders(state, others)),
@@ -145,7 +150,7 @@ pub(super) fn names(all: impl Iterator<Item = String>) -> String {
     all.join(", ")
 }
 
-fn size(bytes: u64) -> String {
+pub(super) fn size(bytes: u64) -> String {
     let units = [("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)];
     let unit = units.into_iter().find(|(_, factor)| bytes as f64 >= *factor);
     unit.map_or_else(|| format!("{bytes}B"), |(unit, factor)| format!("{:.1}{unit}", bytes as f64 / factor))

@@ -9,6 +9,7 @@ use skep_proto::v1::{ContainerSpec, Service, Volume, VolumeKind};
 use skep_state::State;
 
 use crate::nodes::node_name;
+use crate::volumes::binding::owning_slot;
 use crate::volumes::move_error::MoveError;
 use crate::volumes::moves::MAX_VOLUMES;
 use crate::volumes::{self, Binding, Consumer, Mounters, Reach};
@@ -28,47 +29,6 @@ impl VolumeGroup {
     /// A service of the group can't leave the node.
     pub fn of(state: &State, mounters: &Mounters<'_>, first: Volume) -> Result<Self, MoveError> {
         let node_id = first.node_id.clone();
-        Self::collect(state, mounters, first, |name, VolumeUser { service, slot, reach, bindings }| {
-            if *reach != Reach::Cluster {
-                return Err(MoveError::OnEachNode { volume: name.to_owned(), service: service.name().to_owned() });
-            }
-            let mut tied = Vec::new();
-            for binding in bindings {
-                let other = match Consumer::of(service).volume(state, binding, *slot) {
-                    Some(stored) => Some(Volume::clone(&stored)),
-                    None if binding.reach == Reach::Cluster => locate(state, &binding.source).ok(),
-                    None => None,
-                };
-                match other.filter(|other| other.node_id == node_id) {
-                    Some(other) if other.kind() == VolumeKind::Named => tied.push(other),
-                    Some(_) => {
-                        let (service, node) = (service.name().to_owned(), node_name(state, &node_id));
-                        return Err(MoveError::Tied { service, data: binding.source.clone(), node });
-                    }
-                    None => {}
-                }
-            }
-            Ok(tied)
-        })
-    }
-
-    /// Like [`Self::of`], but with the volumes of all nodes, and without the data that can't move.
-    pub fn across_nodes(state: &State, mounters: &Mounters<'_>, first: Volume) -> Result<Self, MoveError> {
-        Self::collect(state, mounters, first, |_, user| {
-            let followed =
-                user.bindings.iter().filter(|binding| user.reach == Reach::Cluster && binding.reach == Reach::Cluster);
-            let stored = followed.filter_map(|binding| state.volume(VolumeId::new(&binding.source)));
-            Ok(stored.map(Arc::unwrap_or_clone).collect())
-        })
-    }
-
-    /// `tied`: the volumes that a user of the volume with this name adds to the group.
-    fn collect(
-        state: &State,
-        mounters: &Mounters<'_>,
-        first: Volume,
-        tied: impl Fn(&str, &VolumeUser) -> Result<Vec<Volume>, MoveError>,
-    ) -> Result<Self, MoveError> {
         let (mut group, mut found) = (Self::default(), vec![first]);
         while let Some(volume) = found.pop() {
             let name = volume.id.clone();
@@ -76,7 +36,10 @@ impl VolumeGroup {
                 continue;
             }
             for user in users(state, mounters, &name) {
-                found.extend(tied(&name, &user)?);
+                if user.reach != Reach::Cluster {
+                    return Err(MoveError::OnEachNode { volume: name, service: user.service.name().to_owned() });
+                }
+                found.extend(user.volumes_on(state, &node_id)?);
                 group.users.insert((user.service.id().to_owned(), user.slot), user.service);
             }
             if group.volumes.len() > MAX_VOLUMES {
@@ -86,14 +49,48 @@ impl VolumeGroup {
         Ok(group)
     }
 
-    /// Only these volumes, with the slots that follow them.
-    pub fn exactly(state: &State, mounters: &Mounters<'_>, names: &[String]) -> Self {
-        let followers = names
-            .iter()
-            .flat_map(|name| users(state, mounters, name))
-            .filter(|mounter| mounter.reach == Reach::Cluster);
+    /// The volumes that a recovery has to bring to one node. Unlike [`Self::of`], this includes those of single
+    /// replicas, and those on other nodes.
+    ///
+    /// # Errors
+    /// There are too many.
+    pub fn for_recovery(state: &State, mounters: &Mounters<'_>, first: Volume) -> Result<Self, MoveError> {
+        if let Some(service) = first.service().filter(|_| volumes::is_of_global(&first)) {
+            let of_task = state.volumes_of_node(first.node_id()).filter(|other| other.service() == Some(service));
+            let volumes = of_task.map(|volume| (volume.id.clone(), Volume::clone(volume))).collect();
+            return Ok(Self { volumes, ..Self::default() });
+        }
+        let (mut group, mut found) = (Self::default(), vec![first]);
+        while let Some(volume) = found.pop() {
+            if group.volumes.contains_key(&volume.id) {
+                continue;
+            }
+            // Replicas on one node share a volume, and each has an object for it.
+            let sharing = state.volumes_of_node(volume.node_id()).filter(|other| other.name() == volume.name());
+            let mut tied: Vec<Arc<Volume>> = sharing.filter(|other| !volumes::is_of_global(other)).cloned().collect();
+            for user in followers(state, mounters, &volume.id) {
+                let consumer = Consumer::of(&user.service);
+                tied.extend(user.bindings.iter().filter_map(|binding| consumer.volume(state, binding, user.slot)));
+                group.users.insert((user.service.id().to_owned(), user.slot), user.service);
+            }
+            found.extend(
+                tied.into_iter().filter(|other| other.kind() != VolumeKind::Directory).map(Arc::unwrap_or_clone),
+            );
+            if group.volumes.len() == MAX_VOLUMES {
+                return Err(MoveError::TooManyVolumes(volume.id));
+            }
+            group.volumes.insert(volume.id.clone(), volume);
+        }
+        Ok(group)
+    }
+
+    /// Only the volumes with these ids, with the slots that follow them.
+    pub fn exactly(state: &State, mounters: &Mounters<'_>, ids: &[String]) -> Self {
+        let followers = ids.iter().flat_map(|id| followers(state, mounters, id));
         let users = followers.map(|user| ((user.service.id().to_owned(), user.slot), user.service));
-        let volumes = names.iter().filter_map(|name| Some((name.clone(), locate(state, name).ok()?)));
+        let find =
+            |id: &String| state.volume(VolumeId::new(id)).map(Arc::unwrap_or_clone).or_else(|| locate(state, id).ok());
+        let volumes = ids.iter().filter_map(|id| Some((id.clone(), find(id)?)));
         Self { volumes: volumes.collect(), users: users.collect() }
     }
 
@@ -111,6 +108,44 @@ struct VolumeUser {
     reach: Reach,
     /// The bindings of all mounts of the slot.
     bindings: Vec<Binding>,
+}
+
+impl VolumeUser {
+    /// The volumes that the slot has on a node. Fails if one of them can't move.
+    fn volumes_on(&self, state: &State, node_id: &str) -> Result<Vec<Volume>, MoveError> {
+        let mut tied = Vec::new();
+        for binding in &self.bindings {
+            let other = match Consumer::of(&self.service).volume(state, binding, self.slot) {
+                Some(stored) => Some(Volume::clone(&stored)),
+                None if binding.reach == Reach::Cluster => locate(state, &binding.source).ok(),
+                None => None,
+            };
+            match other.filter(|other| other.node_id == node_id) {
+                Some(other) if other.kind() == VolumeKind::Named => tied.push(other),
+                Some(_) => {
+                    let (service, node) = (self.service.name().to_owned(), node_name(state, node_id));
+                    return Err(MoveError::Tied { service, data: binding.source.clone(), node });
+                }
+                None => {}
+            }
+        }
+        Ok(tied)
+    }
+}
+
+/// The slots whose tasks run on the node of the volume with this id.
+fn followers(state: &State, mounters: &Mounters<'_>, id: &str) -> Vec<VolumeUser> {
+    let Some(owned) = state.volume(VolumeId::new(id)).filter(|volume| volume.service().is_some()) else {
+        return users(state, mounters, id).into_iter().filter(|user| user.reach == Reach::Cluster).collect();
+    };
+    let owner = || {
+        let (service, slot) = (Arc::clone(state.service_named(owned.service()?)?), owning_slot(&owned)?);
+        let consumer = Consumer::of(&service);
+        let bindings = consumer.bindings(consumer.container(), slot);
+        let reach = bindings.iter().find(|binding| binding.source == owned.name())?.reach;
+        Some(VolumeUser { service, slot, reach, bindings })
+    };
+    owner().into_iter().collect()
 }
 
 /// The slots that mount a volume by the specification of their service, or by the one that they have kept.

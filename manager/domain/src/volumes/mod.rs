@@ -22,11 +22,14 @@
 //! 5. The object ends when the node reports that a user has removed the volume
 //!    (`manager/domain/src/volumes/upkeep.rs`). If it is gone without that, it is missing, and tasks wait. So they do
 //!    if the data version of the node's copy shows other or older data (`manager/domain/src/volumes/data_versions.rs`).
+//! 6. The catalogue lists its other copies, the newest first (`manager/domain/src/volumes/catalogue.rs`). A recovery
+//!    makes one of them the primary (`manager/plan/src/moves/recovery/`).
 
 mod affinity;
 mod affinity_inputs;
 mod backups;
 mod binding;
+pub mod catalogue;
 mod check;
 mod claims;
 mod data_versions;
@@ -42,6 +45,7 @@ pub mod primary;
 mod records;
 mod reports;
 mod restore;
+pub mod schedule;
 pub mod swarm_backups;
 mod upkeep;
 mod views;
@@ -57,8 +61,8 @@ pub use affinity::{FirstPlacement, VolumeAffinity, awaits_failover, awaits_repor
 pub use affinity_inputs::{AffinityInput, changed_inputs};
 pub use backups::arguments_to_resume;
 pub use backups::{confirmed_plan, note_plan};
-pub use binding::is_of_global;
 pub use binding::{Binding, Consumer, Reach, follows_data, has_numbered_volumes, reads_node_files};
+pub use binding::{global_id, is_of_global};
 pub use check::{Finding, Findings, check};
 pub use check::{data_nodes, stay_with_data};
 pub use claims::{affected_nodes, claims, may_be_lost};
@@ -106,21 +110,38 @@ fn tasks_with<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {
 
 /// Whether a volume is missing, its disk has failed, or its node is down.
 pub fn is_unavailable(state: &State, volume: &Volume) -> bool {
-    state_of(state, volume) == VolumeState::Missing
-        || crate::facts::has_failed_disk(state, volume.node_id(), volume.name())
+    state_of(state, volume) == VolumeState::Missing || has_failed_node(state, volume)
+}
+
+/// Whether the node of a volume has its data, and can serve that. A move makes no difference.
+pub fn is_served(state: &State, volume: &Volume) -> bool {
+    !is_missing(state, volume) && !has_failed_node(state, volume)
+}
+
+fn has_failed_node(state: &State, volume: &Volume) -> bool {
+    crate::facts::has_failed_disk(state, volume.node_id(), volume.name())
         || state.node(volume.node_id()).is_none_or(|node| crate::nodes::node_state(&node) == NodeState::Down)
+}
+
+fn is_missing(state: &State, volume: &Volume) -> bool {
+    is_lost(state, volume) || mismatch(state, volume).is_some()
+}
+
+/// Whether all managers can store the catalogue of copies, and recoveries.
+pub fn has_catalogue(state: &State) -> bool {
+    state.cluster().is_none_or(|cluster| cluster.wire_version >= skep_proto::formats::VOLUME_CATALOGUE)
 }
 
 /// Whether `skep volume recover` applies to a volume.
 pub fn needs_recovery(state: &State, volume: &Volume) -> bool {
-    volume.kind() == VolumeKind::Named && is_unavailable(state, volume)
+    volume.kind() != VolumeKind::Directory && is_unavailable(state, volume)
 }
 
 /// Whether a volume is ready, moving or missing.
 pub fn state_of(state: &State, volume: &Volume) -> VolumeState {
     if volume.moving.is_some() {
         VolumeState::Moving
-    } else if is_lost(state, volume) || mismatch(state, volume).is_some() {
+    } else if is_missing(state, volume) {
         VolumeState::Missing
     } else {
         VolumeState::Ready

@@ -97,7 +97,7 @@ impl<'a> Mounters<'a> {
     }
 
     /// The existing services that mount a volume.
-    pub(crate) fn of_volume(&self, volume: &Volume) -> Vec<Mounter<'a>> {
+    pub fn of_volume(&self, volume: &Volume) -> Vec<Mounter<'a>> {
         let mut found = self.of(volume.name());
         let is_its_service = |consumer: Consumer<'_>| volume.service().is_none_or(|name| name == consumer.name());
         found.retain(|mounter| mounter.consumer.exists() && is_its_service(mounter.consumer));

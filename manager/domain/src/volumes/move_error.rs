@@ -54,6 +54,10 @@ pub enum MoveError {
     OnlyStandby { volume: String, node: String },
     #[error("{}", Hinted::new(format!("volume {volume} is available again on node {node}, and stays there"), UNUSED))]
     NotLost { volume: String, node: String },
+    #[error("{}", Hinted::new(format!("a recovery needs a newer version of Skep on {}", .0), "upgrade, and try again"))]
+    NeedsUpgrade(String),
+    #[error("{}", Hinted::new(format!("service {service} has no task on node {node}"), "name a node on which it runs with --to"))]
+    NoGlobalTask { service: String, node: String },
     #[error("volume {0} is not being moved")]
     NotMoving(String),
     #[error("{}", Hinted::new(format!("volume {volume} belongs to node {node} already"), adopt_hint(volume)))]
@@ -86,5 +90,5 @@ fn cancel_hint(volume: &str) -> String {
 }
 
 fn restore_hint(volume: &str) -> String {
-    format!("restore a backup on a node that runs, and use it: skep volume move --adopt {volume} NODE")
+    format!("continue with its newest copy or backup: skep volume recover {volume}")
 }

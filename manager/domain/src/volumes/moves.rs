@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_proto::id::NodeFactsId;
-use skep_proto::v1::{MovePhase, MoveReport, NodeState, Standby, Task, Volume, VolumeMove};
+use skep_proto::v1::{MovePhase, MoveReport, NodeState, OwnBackup, Standby, Task, Volume, VolumeMove};
+use skep_proto::volume::MovePurpose;
 use skep_state::State;
 
 use crate::volumes;
@@ -63,20 +64,21 @@ pub fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
         MovePhase::Done | MovePhase::Failed | MovePhase::Cancelled => (None, Some(record.clone())),
         _ => (Some(record.clone()), None),
     };
-    // The backups were those of other content.
-    let moved_backup_ns = if record.adopt && record.standby_id.is_empty() { 0 } else { volume.moved_backup_ns };
-    let is_done = record.phase() == MovePhase::Done;
-    let data_version = volume
-        .data_version
-        .map(|data_version| if is_done { data_version.chosen_at(record.started_ns) } else { data_version });
+    let recovery = volume.recovery.clone().filter(|_| moving.is_some());
+    let mut next = Volume { node_id: primary.clone(), moving, last_move, recovery, ..volume.clone() };
+    if record.phase() != MovePhase::Done {
+        return next;
+    }
+    next.data_version = volume.data_version.map(|version| version.chosen_at(record.started_ns));
     // The standby's snapshots do not continue those of another copy.
-    let is_reset = is_done && (record.to_subvolume || volume.standby.is_some());
-    let standby = match &volume.standby {
-        unchanged if !is_reset => unchanged.clone(),
-        Some(standby) if !record.adopt => Some(standby.ended_at(record.checked_ns)),
-        _ => Some(Standby::default()),
-    };
-    Volume { node_id: primary.clone(), standby, moving, last_move, moved_backup_ns, data_version, ..volume.clone() }
+    if record.to_subvolume || volume.standby.is_some() {
+        next.standby = Some(Standby::default());
+    }
+    // The backups were those of other content.
+    if record.purpose() == MovePurpose::Adopt && record.standby_id.is_empty() {
+        next.own_backup = next.own_backup.map(|backup| OwnBackup { started_ns: 0, ..backup });
+    }
+    next
 }
 
 /// Why a node can't take part in a move now: the end of a sentence about it. `None`: it can.

@@ -179,8 +179,7 @@ impl<'a> Pair<'a> {
             _ if epoch == 0 || !is_wanted || complains => (0, false),
             _ => (epoch, is_fenced || self.report.epoch == epoch),
         };
-        let former = if self.is_current() { BTreeMap::new() } else { self.standby.former.clone() };
-        Standby { epoch, is_fenced, former, ..self.standby.clone() }
+        Standby { epoch, is_fenced, ..self.standby.clone() }
     }
 }
 

@@ -81,6 +81,10 @@ pub(super) fn changed_reports(difference: &Difference) -> impl Iterator<Item = &
 }
 
 fn changed_volumes(view: &State, difference: &Difference) -> BTreeSet<OwnedVolumeId> {
+    // The managers may have been upgraded, and can store more.
+    if difference.cluster {
+        return view.volumes().map(|volume| volume.id().to_owned()).collect();
+    }
     let mut nodes: BTreeSet<&NodeId> =
         changed_in(&difference.nodes, |node| node.name()).map(|node| node.id()).collect();
     nodes.extend(changed_reports(difference).map(|facts| NodeId::new(&facts.id)));
@@ -233,9 +237,12 @@ fn record(draft: &mut Draft<'_>, mounters: &Mounters<'_>, consumer: Consumer<'_>
         }
         (Reach::Cluster, _) => (VolumeKind::Named, source.clone()),
     };
-    let state = &draft.state;
+    let (state, replaced) = (&draft.state, draft.state.volume(VolumeId::new(&id)));
+    if replaced.as_ref().is_some_and(|replaced| replaced.moving.is_some()) {
+        return;
+    }
     let volume = Volume {
-        meta: state.volume(VolumeId::new(&id)).and_then(|replaced| replaced.meta),
+        meta: replaced.and_then(|replaced| replaced.meta),
         id,
         kind: kind.into(),
         node_id: used.node_id.to_string(),

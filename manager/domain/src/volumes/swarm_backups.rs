@@ -4,19 +4,19 @@
 //! # Walk: the backups of a swarm
 //!
 //! 1. The schedule or an administrator begins a round. Everything without a result of that round is [`due`], so a new
-//!    leader continues it (`daemon/src/backup/rounds.rs`).
+//!    leader continues it (`daemon/src/backup/scheduler.rs`).
 //! 2. The leader asks the node of each volume for a backup, and records the id of the snapshot. Each volume has a
 //!    repository with a password of its own, so that this node can read neither the state nor other volumes.
 //! 3. It then stores the state with these ids, and the images without a registry
 //!    (`worker/backup/src/backups/swarm.rs`).
-//! 4. After a loss, a recovery can take the recorded snapshot (`manager/plan/src/moves/recovery.rs`).
+//! 4. After a loss, a recovery can take the recorded snapshot (`manager/plan/src/moves/recovery/choice.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::labels::{BackupPlan, Cron, Timetable, Value as _, Zone};
 use skep_proto::id::VolumeId;
-use skep_proto::time::{UnixTime, timestamp_ns};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::backup_change::Kind;
 use skep_proto::v1::{
     Action, BackupChange, BackupMode, BackupResult, BackupSettings, Cluster, Secret, SwarmBackups, Volume, VolumeKind,
@@ -41,7 +41,7 @@ const MAX_SETTINGS_BYTES: usize = 2048;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// No round may begin.
-    #[error("the backups of the swarm are not enabled; see \"skep swarm backups enable --help\"")]
+    #[error("the backups of the swarm are not enabled; see \"skep backup enable --help\"")]
     NotEnabled,
     /// The secret with this name does not exist.
     #[error("secret {0} does not exist; create it with a line RESTIC_PASSWORD=…")]
@@ -109,7 +109,7 @@ pub fn check(state: &State, settings: &BackupSettings) -> Result<Arc<Secret>, Er
     }
 }
 
-fn timetable(settings: &BackupSettings) -> Result<Timetable, Error> {
+pub(super) fn timetable(settings: &BackupSettings) -> Result<Timetable, Error> {
     let cron = Cron::parse(&settings.schedule).map_err(|reason| Error::Invalid("schedule", reason.to_string()))?;
     let zone = match settings.time_zone.as_str() {
         "" => Zone::utc(),
@@ -118,26 +118,19 @@ fn timetable(settings: &BackupSettings) -> Result<Timetable, Error> {
     Ok(Timetable { cron, zone })
 }
 
-/// When the next round begins. Missed ones are made up for once.
-pub fn next_round(state: &State, now: UnixTime) -> Option<UnixTime> {
-    let backups = enabled(state)?;
-    // The last round began by a wrong clock, so its age is unknown.
-    if UnixTime::from_ns(backups.round_ns) > now + RETRY_DELAY {
-        return Some(now);
-    }
-    let last = jiff::Timestamp::from_nanosecond(backups.round_ns.into()).ok()?;
-    Some(UnixTime::from_ns(timestamp_ns(timetable(&backups.settings?).ok()?.next(last)?)))
-}
-
 /// Whether the backups of the swarm include a volume.
 pub(crate) fn covers(state: &State, volume: &Volume) -> bool {
-    let is_excluded = match volume.kind() {
+    volume.has_data && !is_excluded(state, volume)
+}
+
+/// Whether a volume is meant to have no backups.
+pub fn is_excluded(state: &State, volume: &Volume) -> bool {
+    match volume.kind() {
         VolumeKind::Directory => true,
         VolumeKind::Named => BackupPlan::is_excluded(&volume.labels),
         VolumeKind::Copy | VolumeKind::Slot => volumes::copy_on(state, &volume.node_id, volume.name())
             .is_some_and(|copy| BackupPlan::is_excluded(&copy.backup_labels)),
-    };
-    volume.has_data && !is_excluded
+    }
 }
 
 /// Whether a restored swarm is incomplete without a volume. A global service starts on a new node without its data.
@@ -248,7 +241,8 @@ pub fn change(state: &State, change: &BackupChange, now: UnixTime) -> Result<Opt
         }
         Kind::Result(result) => {
             return Ok(state.volume(VolumeId::new(&change.volume)).map(|volume| {
-                let swarm_backup = Some(merged(result_of(state, &volume), &with_valid_snapshot(result)));
+                let result = BackupResult { version: volume.data_version, ..with_valid_snapshot(result) };
+                let swarm_backup = Some(merged(result_of(state, &volume), &result));
                 Action::put(Volume { swarm_backup, ..Volume::clone(&volume) })
             }));
         }
@@ -271,7 +265,7 @@ fn merged(old: BackupResult, new: &BackupResult) -> BackupResult {
     }
     let error = skep_common::text::line(&skep_common::inline_hints(&new.error), MAX_ERROR_CHARS);
     let good = if new.good_ns == 0 { &old } else { new };
-    BackupResult { error, good_ns: good.good_ns, snapshot: good.snapshot.clone(), ..*new }
+    BackupResult { error, good_ns: good.good_ns, snapshot: good.snapshot.clone(), version: good.version, ..*new }
 }
 
 /// Prepares the cluster object of a backup. `target`: where the backup was found, if that was a repository.

@@ -1,7 +1,7 @@
 //! Derives the fields of a volume from the services that mount it and from the reports of its node, and decides when it
 //! ends.
 
-use skep_common::labels::{BackupPlan, VOLUME_STANDBY, VOLUME_STANDBY_MAX_LAG};
+use skep_common::labels::{BackupPlan, VOLUME_SIZE, VOLUME_STANDBY, VOLUME_STANDBY_MAX_LAG};
 use skep_proto::id::{ServiceId, VolumeId};
 use skep_proto::v1::{NodeVolumes, Task, TaskState, Volume, VolumeFacts, VolumeKind};
 use skep_state::State;
@@ -9,7 +9,7 @@ use skep_state::State;
 use super::binding::is_of_global;
 use super::mounters::{Mounter, Mounters};
 use super::reports::{copy_on, is_absent, is_lost, read_report, retained_on};
-use super::{backups, data_versions, tasks_with};
+use super::{backups, catalogue, data_versions, has_catalogue, tasks_with};
 
 /// The volume as it should be stored. `None`: it has ended.
 pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume) -> Option<Volume> {
@@ -23,10 +23,12 @@ pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume)
         retained_on(state, &volume.node_id, volume.name()).is_some()
             && users.iter().all(|user| user.consumer.is_single())
     };
-    if volume.kind() == VolumeKind::Slot && is_lost(state, volume) && (!volume.has_data || has_moved()) {
+    let is_lost_slot = volume.kind() == VolumeKind::Slot && volume.moving.is_none() && is_lost(state, volume);
+    if is_lost_slot && (!volume.has_data || has_moved()) {
         return None;
     }
-    next.data_version = data_versions::followed(volume, copy.as_ref().and_then(|copy| copy.data_version));
+    let reported_version = copy.as_ref().and_then(|copy| copy.data_version);
+    next.data_version = data_versions::followed(volume, reported_version);
     next.services = users.iter().map(|user| user.consumer.name().to_owned()).collect();
     next.services.sort();
     if let Some(stack) = users.iter().find_map(|user| user.consumer.stack()) {
@@ -42,6 +44,10 @@ pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume)
         let has_same_users = next.services == volume.services;
         take_labels(state, &mut next, &users, has_same_users);
         backups::follow(state, &mut next, copy.as_ref());
+        if has_catalogue(state) {
+            catalogue::record_holders(&mut next, reported_version);
+            copy.iter().for_each(|copy| backups::record_backup(&mut next, copy));
+        }
     }
     Some(next)
 }
@@ -118,5 +124,9 @@ fn take_labels(state: &State, volume: &mut Volume, users: &[Mounter<'_>], has_sa
     let max_lags = users.iter().filter_map(|user| VOLUME_STANDBY_MAX_LAG.read(&user.mount.volume.as_ref()?.labels));
     if let Some(strictest) = max_lags.min_by_key(|max_lag| max_lag.0) {
         VOLUME_STANDBY_MAX_LAG.set(&mut volume.labels, strictest);
+    }
+    let sizes = users.iter().filter_map(|user| VOLUME_SIZE.read(&user.mount.volume.as_ref()?.labels));
+    if let Some(largest) = sizes.max_by_key(|size| size.0) {
+        VOLUME_SIZE.set(&mut volume.labels, largest.0);
     }
 }

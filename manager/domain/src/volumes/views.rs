@@ -9,7 +9,9 @@ use skep_proto::id::{OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::{Action, Task, Volume, VolumeFacts, VolumeKind, VolumeState, VolumeView};
 use skep_state::State;
 
+use super::backups::last_backup_ns;
 use super::binding::{Reach, is_of_slot};
+use super::catalogue::{self, Place, Storage};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
 use super::reports::{self, copy_on, is_absent, read_report};
@@ -54,7 +56,7 @@ pub fn list(state: &State) -> Vec<VolumeView> {
             let mut view = match state.volume(VolumeId::new(&name)) {
                 Some(volume) if volume.node_id == node.id => {
                     let of_swarm = swarm_backups::result_of(state, &volume);
-                    facts.backup_ns = facts.backup_ns.max(volume.moved_backup_ns).max(of_swarm.good_ns);
+                    facts.backup_ns = facts.backup_ns.max(last_backup_ns(state, &volume));
                     facts.backup_failed |= !of_swarm.error.is_empty() && is_in_swarm_backups(state, &volume);
                     view_of(state, &volume)
                 }
@@ -79,7 +81,7 @@ pub fn list(state: &State) -> Vec<VolumeView> {
                 }
             };
             view.has_backup_plan |= BackupPlan::has_target(&facts.backup_labels);
-            view.facts = Some(VolumeFacts { data_version: None, ..facts });
+            view.facts = Some(VolumeFacts { data_version: None, own_backup: None, ..facts });
             views.push(view);
         }
         let retained = read_report(state, &node.id, |report| report.retained.clone()).unwrap_or_default();
@@ -93,12 +95,35 @@ pub fn list(state: &State) -> Vec<VolumeView> {
         }));
     }
     let is_unlisted = |volume: &Volume| match volume.kind() {
-        VolumeKind::Slot => state_of(state, volume) == VolumeState::Missing,
+        VolumeKind::Slot => volume.moving.is_some() || super::is_unavailable(state, volume),
         _ => state.node(volume.node_id()).is_none() || copy_on(state, &volume.node_id, volume.name()).is_none(),
     };
-    views.extend(state.volumes().filter(|volume| is_unlisted(volume)).map(|volume| view_of(state, volume)));
+    let unlisted: Vec<&Arc<Volume>> = state.volumes().filter(|volume| is_unlisted(volume)).collect();
+    let named = state.volumes().filter(|volume| volume.kind() == VolumeKind::Named);
+    mark_copies(state, named.chain(unlisted.iter().copied()), &mut views);
+    views.extend(unlisted.into_iter().map(|volume| view_of(state, volume)));
     views.sort_by(|a, b| (&a.name, &a.hostname).cmp(&(&b.name, &b.hostname)));
     views
+}
+
+/// Marks the rows that are only further copies of these volumes.
+fn mark_copies<'a>(state: &State, volumes: impl Iterator<Item = &'a Arc<Volume>>, views: &mut [VolumeView]) {
+    // By node, name, and whether the copy is retained.
+    let mut owners = BTreeMap::new();
+    for volume in volumes {
+        for copy in catalogue::of(state, volume).into_iter().filter(|copy| copy.is_verified()) {
+            let key = match copy.place {
+                Place::Node(node, Storage::Volume(name)) => (node.to_string(), name, false),
+                Place::Node(node, Storage::Retained) => (node.to_string(), volume.name().to_owned(), true),
+                Place::Node(..) | Place::Repository { .. } => continue,
+            };
+            owners.entry(key).or_insert(&volume.id);
+        }
+    }
+    for view in views.iter_mut().filter(|view| view.copies.is_empty()) {
+        let key = (view.node_id.clone(), view.name.clone(), view.state() == VolumeState::Retained);
+        view.copy_of = owners.get(&key).map(|id| (*id).clone()).unwrap_or_default();
+    }
 }
 
 fn is_in_swarm_backups(state: &State, volume: &Volume) -> bool {
@@ -117,6 +142,8 @@ fn view_of(state: &State, volume: &Volume) -> VolumeView {
         facts: None,
         has_backup_plan: is_in_swarm_backups(state, volume),
         needs_recovery: super::needs_recovery(state, volume),
+        copies: catalogue::of(state, volume).iter().map(|copy| copy.view(state, volume)).collect(),
+        copy_of: String::new(),
     }
 }
 

@@ -16,11 +16,7 @@ pub(super) fn derive(state: &State, findings: &mut Findings) {
         None | Some(BackupMode::Disabled) => return,
         Some(BackupMode::Restored) => {
             let message = "swarm backups are paused because this swarm was restored from a backup".to_owned();
-            return add(
-                ConditionSubject::default(),
-                message,
-                "unless this is a test restore: skep swarm backups enable",
-            );
+            return add(ConditionSubject::default(), message, "unless this is a test restore: skep backup enable");
         }
         Some(BackupMode::Enabled) => {}
     }
@@ -32,16 +28,16 @@ pub(super) fn derive(state: &State, findings: &mut Findings) {
             Some(volume) if is_unavailable(state, &volume) => {}
             Some(volume) if result.error.is_empty() => {
                 let message = format!("backup of volume {} {what}", volume.id);
-                add(subjects::volume(state, &volume.id), message, "skep swarm backups ls");
+                add(subjects::volume(state, &volume.id), message, "skep backup ls");
             }
             Some(volume) => {
                 let message = format!("backup of volume {} {what}: {}", volume.id, result.error);
-                add(subjects::volume(state, &volume.id), message, "skep swarm backups now");
+                add(subjects::volume(state, &volume.id), message, "skep backup create");
             }
             // All tokens see this condition, and the error may name the images of other stacks.
             None => {
                 let message = format!("backup of the swarm state {what}");
-                add(ConditionSubject::default(), message, "skep swarm backups ls");
+                add(ConditionSubject::default(), message, "skep backup ls");
             }
         }
     }

@@ -65,7 +65,7 @@ fn has_only_retained_copy(state: &State, node: &Node, name: &str) -> bool {
 }
 
 fn of_retained_copy(state: &State, node: &Node, name: &str, usage: &str) -> Finding {
-    let hint = if may_be_lost(state, name) {
+    let hint = if may_be_lost(state, name, node.id()) {
         format!("it may be the last copy of the data, so keep it: skep status {name}")
     } else if has_only_retained_copy(state, node, name) {
         format!("the node removes it after a day; to free the space now: skep volume rm {}/{name}", node.name())

@@ -387,15 +387,16 @@ fn add_fault(
         Fault::Backup(backup) => {
             let message = format!("backup of volume {} on {} failed: {}", backup.volume, node.name(), backup.error);
             let found = Finding::new(&subjects::volume(state, &backup.volume), ConditionKind::BackupFailed, message);
-            let command = format!("skep volume backup {} --node {}", backup.volume, node.name());
+            let command = |verb| format!("skep backup {verb} {} --node {}", backup.volume, node.name());
             let hint = match state.volume(VolumeId::new(&backup.volume)) {
                 Some(used) if used.node_id != node.id => format!(
-                    "services use the volume on {}; to stop backing up this copy: {command} --no-schedule",
-                    used.hostname
+                    "services use the volume on {}; to stop backing up this copy: {}",
+                    used.hostname,
+                    command("disable")
                 ),
                 used => match used.and_then(|volume| skep_domain::volumes::arguments_to_resume(&volume)) {
-                    Some(arguments) => format!("{command} {arguments}"),
-                    None => command,
+                    Some(arguments) => format!("{} {arguments}", command("enable")),
+                    None => command("create"),
                 },
             };
             (found.hint(hint), None)

@@ -9,6 +9,7 @@ use skep_plan::standby::{self, Unprotected};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{ConditionKind, MovePhase, NodeState, Service, Volume, VolumeKind, VolumeState};
+use skep_proto::volume::MovePurpose;
 use skep_state::State;
 
 use super::finding::{Finding, FindingId, Findings, explained};
@@ -132,19 +133,21 @@ fn last_move(
         let target = state.node(NodeId::new(&moving.target_node_id));
         let target = target.as_ref().map_or("another node", |node| node.name());
         let is_late = now.since(UnixTime::from_ns(moving.checked_ns)) > CONFIRMATION_TIMEOUT;
-        let found = match moving.phase() == MovePhase::Switched && is_late {
-            true => finding(ConditionKind::Moving, "is stuck in a move: waiting for the new node to confirm it")
-                .critical()
-                .hint(format!("on {target}: skep info")),
-            false if moving.is_conversion() => {
-                let purpose = if moving.to_subvolume { "for replication" } else { "to run without a standby" };
-                finding(ConditionKind::Moving, &format!("is being converted {purpose}")).notice()
+        let moving_finding = |predicate: &str| finding(ConditionKind::Moving, predicate);
+        let found = match moving.purpose() {
+            _ if moving.phase() == MovePhase::Switched && is_late => {
+                let found = moving_finding("is stuck in a move: waiting for the new node to confirm it");
+                found.critical().hint(format!("on {target}: skep info"))
             }
-            false if moving.is_failover => finding(
-                ConditionKind::Moving,
-                &format!("is failing over to {target}: waiting for the primary's lease to expire"),
-            ),
-            false => finding(ConditionKind::Moving, &format!("is moving to {target}")).notice(),
+            MovePurpose::Convert => {
+                let purpose = if moving.to_subvolume { "for replication" } else { "to run without a standby" };
+                moving_finding(&format!("is being converted {purpose}")).notice()
+            }
+            MovePurpose::Failover => {
+                moving_finding(&format!("is failing over to {target}: waiting for the primary's lease to expire"))
+            }
+            MovePurpose::Recover => moving_finding(&format!("is being recovered on {target}")),
+            MovePurpose::Move | MovePurpose::Adopt => moving_finding(&format!("is moving to {target}")).notice(),
         };
         return Some(found.since(UnixTime::from_ns(moving.started_ns)));
     }

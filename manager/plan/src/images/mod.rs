@@ -40,6 +40,15 @@ pub fn without_registry(state: &State) -> Vec<(String, bool)> {
     found
 }
 
+/// The images that users have loaded or built under a name, that are in no registry, and that nothing uses, as
+/// `NAME@DIGEST`. A later build may need them as its base.
+pub fn unused_without_registry(state: &State) -> Vec<String> {
+    let used = protected(state);
+    let is_unused = |image: &&NamedImage| !image.in_registry && image.stack.is_empty() && !used.contains(&image.digest);
+    let named = state.image_names().filter_map(|name| Some((&name.id, name.newest.as_ref().filter(is_unused)?)));
+    named.map(|(name, image)| format!("{name}@{}", image.digest)).collect()
+}
+
 /// The host name of the node on which an image was built or loaded, if it is down and no other node keeps a copy. A
 /// node that has left is named by its id.
 pub fn absent_holder(state: &State, image: &NamedImage) -> Option<String> {

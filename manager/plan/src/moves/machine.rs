@@ -42,6 +42,8 @@ pub(super) struct MoveSituation {
     pub(super) target: Party,
     /// The source could serve the volumes, so they need no failover.
     pub(super) is_source_healthy: bool,
+    /// The id of a volume that needs no recovery any more.
+    pub(super) served_volume: Option<String>,
     /// The move has ended for none of its volumes.
     pub(super) has_all_volumes: bool,
     /// The name of a task that mounts a volume and has not ended.
@@ -98,6 +100,11 @@ impl MoveStep<'_> {
         if record.is_failover && self.known.is_source_healthy {
             return Ok(self.to(self.in_phase(MovePhase::Cancelled)));
         }
+        let is_within_node = record.source_node_id == record.target_node_id;
+        // Its data is newer than any copy. Within a node, the recovery itself may have created the volume.
+        if let Some(volume) = self.known.served_volume.clone().filter(|_| record.is_recovery && !is_within_node) {
+            return Err(MoveFailure(MoveError::NotLost { volume, node: source.name.clone() }.to_string()));
+        }
         let is_complete = target.report.completed_pass == record.pass;
         self.require(target)?;
         // The source is not needed for an adoption, nor after the last copy.
@@ -109,8 +116,11 @@ impl MoveStep<'_> {
         if record.phase() != MovePhase::Copying {
             self.require_place()?;
         }
+        // A node can't replace a volume that is in use.
+        let has_to_stop_users = record.is_recovery && is_within_node && self.known.user.is_some();
         match (record.phase(), &self.known.user) {
             (MovePhase::Copying, _) if !is_complete => self.unless_stalled(COPY_STALL),
+            (MovePhase::Copying, _) if has_to_stop_users => self.advance(MovePhase::Stopping),
             (MovePhase::Copying, _) if record.adopt => self.advance(MovePhase::Switched),
             (MovePhase::Copying, _) => self.after_live_pass(),
             (MovePhase::Stopping, None) => {
@@ -225,6 +235,12 @@ mod tests {
             self
         }
 
+        fn recovers(&mut self, source: &str) -> &mut Self {
+            (self.record.source_node_id, self.record.target_node_id) = (source.into(), "n".into());
+            (self.record.adopt, self.record.is_recovery) = (true, true);
+            self.completes(0)
+        }
+
         fn advances_at(&mut self, seconds: u64) {
             (self.known.target.report.examined_bytes, self.seconds) = (1, seconds);
         }
@@ -246,6 +262,7 @@ mod tests {
                 source,
                 target,
                 is_source_healthy: true,
+                served_volume: None,
                 has_all_volumes: true,
                 user,
                 stop_grace,
@@ -328,6 +345,9 @@ mod tests {
                 |case| (case.completes(0).record.adopt, case.known.source.state) = (true, None),
                 Some((Switched, 2)),
             ),
+            ("a recovery replaces a volume in use", Copying, |case| _ = case.recovers("n"), Some((Stopping, 2))),
+            ("a recovery leaves a lost node", Copying, |case| _ = case.recovers("lost"), Some((Switched, 2))),
+            ("the node is back", Copying, |case| case.recovers("lost").known.served_volume = Some("db".into()), failed),
             ("a user stops", Stopping, |case| case.seconds = 69, None),
             ("a user does not end", Stopping, |case| case.seconds = 70, failed),
             ("a daemon is away", Stopping, |case| case.known.source.state = Some(Disconnected), failed),

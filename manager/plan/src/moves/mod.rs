@@ -37,6 +37,7 @@ use skep_domain::volumes::moves::{ActiveMove, active, report, with_record};
 use skep_domain::volumes::{self, Mounters, primary};
 use skep_proto::id::NodeId;
 use skep_proto::v1::{MovePhase, NodeChange, Task, Volume, VolumeMove};
+use skep_proto::volume::MovePurpose;
 use skep_state::State;
 
 pub use drain::{forecast, start_drain};
@@ -65,16 +66,16 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
             }
         };
         for volume in active.volumes.iter().filter(|volume| volume.moving.as_ref() != Some(&next)) {
-            let mut moved = with_record(volume, &next);
-            if !next.adopt {
-                let on_source = volumes::copy_on(&view, &next.source_node_id, volume.name()).unwrap_or_default();
-                moved.moved_backup_ns = moved.moved_backup_ns.max(on_source.backup_ns);
-            }
-            draft.put_record(moved);
+            draft.put_record(with_record(volume, &next));
         }
+        let leaves_lost_node = next.is_recovery && active.record.phase() != MovePhase::Switched;
         match next.phase() {
             MovePhase::Stopping => {
                 users.iter().for_each(|task| draft.dismiss(task, "its volume is moving to another node"))
+            }
+            // The daemon of a node with a failed disk may still run them.
+            MovePhase::Switched if leaves_lost_node => {
+                users.iter().for_each(|task| draft.dismiss(task, "its volume was recovered on another node"))
             }
             MovePhase::Done if !next.drain_id.is_empty() => complete_drain(draft, &next),
             _ => {}
@@ -94,6 +95,7 @@ fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> Mo
         source: party(&active.record.source_node_id),
         target: party(&active.record.target_node_id),
         is_source_healthy: primary::fault(state, &active.record.source_node_id, volumes).is_none(),
+        served_volume: active.volumes.iter().find(|one| volumes::is_served(state, one)).map(|one| one.id.clone()),
         has_all_volumes: active.volumes.len() == active.record.volumes.len(),
         user: users.first().map(|task| task.name.clone()),
         stop_grace: services.map(|service| defaults::stop_grace(&service)).max().unwrap_or_default(),
@@ -104,7 +106,7 @@ fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> Mo
 /// Whether the node of a volume reports it. Within a node, the report of the former copy does not count.
 fn is_listed(state: &State, volume: &Volume, record: &VolumeMove) -> bool {
     let subvolume = if record.to_subvolume { record.id.as_str() } else { "" };
-    let is_former = record.is_conversion()
+    let is_former = record.purpose() == MovePurpose::Convert
         && volumes::copy_on(state, &volume.node_id, &volume.id).is_some_and(|copy| copy.subvolume != subvolume);
     !is_former && !volumes::is_absent(state, volume)
 }

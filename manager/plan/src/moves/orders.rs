@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_domain::verification::is_available;
-use skep_domain::volumes;
 use skep_domain::volumes::moves::{ActiveMove, active};
+use skep_domain::volumes::{self, Mounters};
 use skep_proto::id::{NodeFactsId, NodeId, OwnedNodeId, VolumeId};
+use skep_proto::v1::recovery_source::Copy as Source;
 use skep_proto::v1::{
-    ContainerSpec, MoveOrder, MoveOrders, MovePhase, MovedVolume, NodeFacts, Task, Volume, VolumeMove,
+    ContainerSpec, MoveOrder, MoveOrders, MovePhase, MovedVolume, NodeFacts, Task, Volume, VolumeKind, VolumeMove,
 };
 use skep_state::{Difference, State};
 
@@ -54,23 +55,40 @@ fn order(state: &State, running: &ActiveMove<'_>, peer_id: &str) -> MoveOrder {
     let records = running.volumes.iter().filter_map(|volume| volume.moving.as_ref());
     let record = records.min_by_key(|record| (record.phase, record.pass)).unwrap_or(running.record);
     let peer = state.node(NodeId::new(peer_id));
-    let moved = |volume: &Volume| MovedVolume {
-        name: volume.id.clone(),
-        labels: volume.labels.clone(),
-        created_ns: volumes::copy_on(state, &record.source_node_id, &volume.id).map_or(0, |copy| copy.created_ns),
-    };
+    let mut volumes: Vec<MovedVolume> = running.volumes.iter().map(|volume| moved(state, volume, record)).collect();
+    // Replicas that share a volume each have an object for it.
+    volumes.sort_by(|one, other| one.name.cmp(&other.name));
+    volumes.dedup_by(|one, other| one.name == other.name);
     MoveOrder {
         id: record.id.clone(),
         phase: record.phase,
         pass: record.pass,
         adopt: record.adopt,
-        volumes: running.volumes.iter().map(|volume| moved(volume)).collect(),
+        volumes,
         peer_node_id: peer_id.to_owned(),
         peer_address: peer.map(|peer| peer.description().data_path_address.clone()).unwrap_or_default(),
         images: Vec::new(),
         to_subvolume: record.to_subvolume,
         standby_id: record.standby_id.clone(),
     }
+}
+
+fn moved(state: &State, volume: &Volume, record: &VolumeMove) -> MovedVolume {
+    let on_source = volumes::copy_on(state, &record.source_node_id, volume.name()).unwrap_or_default();
+    let (name, labels, created_ns) = (volume.name().to_owned(), volume.labels.clone(), on_source.created_ns);
+    let mut moved = MovedVolume { name, labels, created_ns, source: volume.recovery.clone(), ..MovedVolume::default() };
+    let source = volume.recovery.as_ref().and_then(|source| source.copy.as_ref());
+    if matches!(source, Some(Source::Snapshot(_) | Source::Empty(_))) {
+        // The backups of the new volume must not push out those of the lost one, which may be newer.
+        moved.created_ns = 0;
+        let users = Mounters::new(state).of_volume(volume);
+        let mounted = users.iter().find_map(|user| user.mount.volume.clone()).unwrap_or_default();
+        moved.options = mounted.driver.unwrap_or_default().options;
+        if volume.kind() != VolumeKind::Named {
+            moved.labels = mounted.labels;
+        }
+    }
+    moved
 }
 
 /// The images that the target needs before the users stop: those of their successors.

@@ -2,6 +2,7 @@
 
 use skep_domain::nodes::{node_name, node_state};
 use skep_domain::verification::is_available;
+use skep_domain::volumes::catalogue::{self, Place, Storage};
 use skep_domain::volumes::eligibility::require_eligible;
 use skep_domain::volumes::group::{VolumeGroup, locate};
 use skep_domain::volumes::move_error::MoveError;
@@ -10,7 +11,8 @@ use skep_domain::volumes::pair::{Pair, failover_of, unsupported_reason};
 use skep_domain::volumes::{self, Consumer, Mounters};
 use skep_proto::id::{NodeId, VolumeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, MovePhase, Node, Standby, Volume, VolumeMove};
+use skep_proto::v1::recovery_source::Copy as Source;
+use skep_proto::v1::{Action, MovePhase, Node, RecoverySource, Standby, Volume, VolumeMove};
 use skep_state::State;
 
 use crate::schedule::{NoVacancy, Vacancies};
@@ -121,11 +123,27 @@ fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveE
     let stored = state.volume(VolumeId::new(name)).filter(|stored| volumes::mismatch(state, stored).is_none());
     let stored =
         stored.filter(|stored| stored.node_id != target.id && stored.has_data && !volumes::is_absent(state, stored));
+    let has_copy =
+        volumes::copy_on(state, &target.id, name).is_some() || renamed_copy(state, name, &target.id).is_some();
     match stored.and_then(|stored| state.node(stored.node_id())) {
         None => Ok(()),
-        Some(_) if volumes::copy_on(state, &target.id, name).is_none() => Err(MoveError::NoCopy { volume, node }),
+        Some(_) if !has_copy => Err(MoveError::NoCopy { volume, node }),
         Some(primary) => Err(MoveError::HasPrimary { volume, primary: primary.name().to_owned(), node }),
     }
+}
+
+/// The other name under which a node has its newest copy of a volume. `None` also if it has data under the name itself.
+fn renamed_copy(state: &State, name: &str, node_id: &str) -> Option<RecoverySource> {
+    let volume = state.volume(VolumeId::new(name)).filter(|_| volumes::has_catalogue(state))?;
+    if volumes::copy_on(state, node_id, name).is_some() || volumes::retained_on(state, node_id, name).is_some() {
+        return None;
+    }
+    catalogue::of(state, &volume).into_iter().find_map(|copy| match copy.place {
+        Place::Node(id, Storage::Volume(renamed)) if id.as_str() == node_id => {
+            Some(RecoverySource { copy: Some(Source::Volume(renamed)) })
+        }
+        Place::Node(..) | Place::Repository { .. } => None,
+    })
 }
 
 pub(crate) fn new_record(id: &str, target: &Node, now: UnixTime) -> VolumeMove {
@@ -205,7 +223,7 @@ fn adoption(
         // The target is asked whether it has a copy: it may be one that it keeps from before a move.
         let volume = locate(state, name)?;
         record.source_node_id.clone_from(&volume.node_id);
-        volume
+        Volume { recovery: renamed_copy(state, name, &record.target_node_id), ..volume }
     } else {
         let target_id = &record.target_node_id;
         match (volumes::copy_on(state, target_id, name), volumes::retained_on(state, target_id, name)) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::labels::Failover;
+use skep_domain::allocate::{networks_of, shortage};
 use skep_domain::facts::{Taint, taint};
 use skep_domain::nodes::is_reachable;
 use skep_domain::rollout::Rollout;
@@ -13,11 +14,11 @@ use skep_domain::volumes::group::VolumeGroup;
 use skep_domain::volumes::move_error::MoveError;
 use skep_domain::volumes::pair::{Pair, failover_of, unsupported_reason};
 use skep_domain::volumes::primary::{self, PrimaryFault};
-use skep_domain::volumes::{self, Consumer, Mounters};
-use skep_proto::id::StackId;
+use skep_domain::volumes::{self, Consumer, Mounters, catalogue};
+use skep_proto::id::{OwnedNodeId, StackId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    Availability, MissingImage, MovePhase, Node, Standby, Volume, VolumeFacts, VolumeMove, VolumeState,
+    Availability, CopyRole, MissingImage, MovePhase, Node, Standby, Task, Volume, VolumeFacts, VolumeMove, VolumeState,
 };
 use skep_state::State;
 
@@ -76,6 +77,10 @@ pub enum Unprotected {
     Pulling(String, String),
     #[error("its standby {0} can't pull the image {1}: {2}")]
     NoImage(String, String, String),
+    #[error(
+        "network {network} has {free} free addresses, and the tasks of its node may need {needed} after a failover"
+    )]
+    FewAddresses { network: String, free: u32, needed: usize },
     #[error("an automatic failover needs three reachable managers")]
     FewManagers,
     #[error("its primary has no lease from {0} yet, so only a manual failover is possible")]
@@ -167,7 +172,27 @@ impl<'a> StandbyGroup<'a> {
             require_lease(&pair)?;
         }
         self.require_takeover(&pair)?;
+        self.require_addresses()?;
         require_images(&pair)
+    }
+
+    /// A lost node keeps its addresses. Each of its tasks needs a new one, and may need one more for its next node.
+    fn require_addresses(&self) -> Result<(), Unprotected> {
+        let state = self.state;
+        let of_primary: Vec<_> =
+            state.tasks_of_node(self.first.node_id()).filter(|task| !task.observed().is_terminal()).collect();
+        for (service, _) in self.group.slots() {
+            for network in networks_of(state, service, service.spec().task()) {
+                let is_attached = |task: &Task| task.networks.iter().any(|own| own.network_id() == network.target());
+                let tasks = of_primary.iter().filter(|task| is_attached(task)).count();
+                let needed = tasks + tasks.min(state.node_count() - 1);
+                if let Some(free) = shortage(state, network.target(), needed as u64) {
+                    let name = state.network(network.target()).map(|full| full.name().to_owned()).unwrap_or_default();
+                    return Err(Unprotected::FewAddresses { network: name, free, needed });
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the services could start on the standby. Returns that node.
@@ -253,28 +278,46 @@ impl<'a> StandbyGroup<'a> {
                 return Some(StandbyStep::Wait(Some(due)));
             }
         }
-        let bytes = self.copies().filter_map(|copy| copy.size_bytes).fold(0, u64::saturating_add);
-        let is_candidate = |node: &Node| {
-            is_reachable(node)
-                && pair.as_ref().is_none_or(|pair| pair.standby.node_id != node.id)
-                && self.suits(node)
-                && unsupported_reason(state, node).is_none()
-                && volumes::free_bytes(state, &node.id).is_none_or(|free| bytes <= free)
-                // This also excludes the primary.
-                && self.volumes().all(|volume| volumes::copy_on(state, &node.id, &volume.id).is_none())
-        };
-        let Some(any) = state.nodes().find(|node| is_candidate(node)) else {
+        let (holders, current) = (self.nodes_with_copies(), pair.as_ref().map(|pair| &pair.standby.node_id));
+        let has_copy = |node: &Node| holders.contains(node.id());
+        let is_candidate = |node: &Node| current != Some(&node.id) && self.can_replicate_to(node, has_copy(node));
+        let candidates = state.nodes().filter(|node| is_candidate(node));
+        let Some(any) = candidates.min_by_key(|node| !has_copy(node)) else {
             return self.first.standby.is_none().then(|| StandbyStep::Store(Some(Standby::default())));
         };
-        // A node without room for the tasks still saves the data.
         let slots = self.group.slots();
         let mut vacancies = Vacancies::after_loss(state, &slots, self.first.node_id());
-        let node = vacancies.take(&slots, is_candidate).unwrap_or_else(|_| Arc::clone(any));
-        let before = self.volumes().filter_map(|volume| volume.standby.as_ref());
-        let former = before.flat_map(|standby| standby.ended_at(now.as_ns()).former).collect();
-        let (id, node_id) = (new_id(), node.id.clone());
-        let standby = Standby { id, node_id, chosen_ns: now.as_ns(), former, ..Standby::default() };
+        let with_copy = vacancies.take(&slots, |node| has_copy(node) && is_candidate(node));
+        // A node without room for the tasks still saves the data.
+        let node = with_copy.or_else(|_| vacancies.take(&slots, is_candidate)).unwrap_or_else(|_| Arc::clone(any));
+        let standby = Standby { id: new_id(), node_id: node.id.clone(), chosen_ns: now.as_ns(), ..Standby::default() };
         Some(StandbyStep::Store(Some(standby)))
+    }
+
+    /// The nodes from whose earlier copy of a volume the replication can continue.
+    fn nodes_with_copies(&self) -> BTreeSet<OwnedNodeId> {
+        let copies = self.volumes().flat_map(|volume| catalogue::of(self.state, volume));
+        let earlier = copies.filter(|copy| matches!(copy.role, CopyRole::Retained | CopyRole::Standby));
+        earlier.filter_map(|copy| copy.node_id().map(ToOwned::to_owned)).collect()
+    }
+
+    /// Whether a node can become the standby. `has_copy`: it is one of [`Self::nodes_with_copies`].
+    fn can_replicate_to(&self, node: &Node, has_copy: bool) -> bool {
+        let state = self.state;
+        let sizes = self.volumes().zip(self.copies());
+        let sizes = sizes.map(|(volume, copy)| volume.reserved_bytes().max(copy.size_bytes.unwrap_or(0)));
+        let has_space =
+            volumes::free_bytes(state, &node.id).is_none_or(|free| sizes.fold(0, u64::saturating_add) <= free);
+        // A former primary is about to retire or rename its copy in a subvolume.
+        let is_name_free = |volume: &Volume| {
+            volumes::copy_on(state, &node.id, &volume.id).is_none_or(|copy| has_copy && !copy.subvolume.is_empty())
+        };
+        node.id != self.first.node_id
+            && is_reachable(node)
+            && self.suits(node)
+            && unsupported_reason(state, node).is_none()
+            && (has_copy || has_space)
+            && self.volumes().all(is_name_free)
     }
 
     /// Moves the volumes from a drained primary to their standby, which loses nothing.

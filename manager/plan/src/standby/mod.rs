@@ -18,6 +18,8 @@
 //!    A failover is a move that adopts the standby's copy. The standby grants no further lease, and completes its pass
 //!    when the last one has ended (`worker/lifecycle/src/standby.rs`). The end of the fault cancels the move.
 //! 6. The former primary learns from its data version that its copy is superseded, and gives it another name.
+//! 7. A new standby continues from any copy that its node has (`worker/transfer/src/snapshot/resync/`), so such nodes
+//!    are chosen first.
 
 mod group;
 mod orders;
@@ -50,7 +52,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, ids: &mut dyn FnMut() -> OwnedTaskId) {
         let Ok(group) = group else {
             // Its services can't follow a failover, so a lease could only stop them.
             if view.node(first.node_id()).is_some_and(|primary| is_reachable(&primary)) && first.moving.is_none() {
-                let ended = first.standby.as_ref().map(|standby| standby.ended_at(draft.now.as_ns()));
+                let ended = first.standby.as_ref().map(|_| Standby::default());
                 store(draft, [first].into_iter(), ended.as_ref());
             }
             continue;

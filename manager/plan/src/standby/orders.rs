@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use skep_domain::volumes;
 use skep_domain::volumes::pair::Pair;
+use skep_proto::formats::VOLUME_CATALOGUE;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{ContainerSpec, MovePhase, Node, StandbyOrder, StandbyOrders};
 use skep_state::{Difference, State};
@@ -37,6 +38,7 @@ fn order(pair: &Pair<'_>, peer: Option<Arc<Node>>) -> StandbyOrder {
         is_fenced: pair.standby.is_fenced,
         is_revoked: pair.moving().is_some_and(|record| record.adopt && record.standby_id == pair.standby.id),
         images: Vec::new(),
+        can_resync: peer.description().wire_version >= VOLUME_CATALOGUE,
         peer_manager_address: peer.manager.as_ref().map(|manager| manager.address.clone()).unwrap_or_default(),
     }
 }

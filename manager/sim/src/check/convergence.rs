@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use skep_proto::id::{NetworkId, VolumeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateOrder, UpdateState, Wait};
+use skep_proto::v1::{
+    DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateOrder, UpdateState, Volume, Wait,
+};
 
 use super::history::{Disturbances, REACTION_TIME, is_fault_free};
 use super::view::{has_healthy_program, has_host_port, is_scheduled, needs_room, update_config, volume_of};
@@ -260,8 +262,14 @@ fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
 /// their restart or for a move from or to this node.
 pub(super) fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
     let spec = service.spec().task();
-    let is_awaited = |task: &Task| task.not_before() + COMMIT_TIME >= view.now || awaits_move_at(task, node, view);
-    let is_arriving = |task: &Task| task.service_id != service.id && follows_move_to(task, node, view);
+    let is_awaited = |task: &Task| {
+        task.not_before() + COMMIT_TIME >= view.now
+            || awaits_move_at(task, node, view)
+            || awaits_standby(task, node, view)
+    };
+    let is_arriving = |task: &Task| {
+        task.service_id != service.id && (follows_move_to(task, node, view) || awaits_standby(task, node, view))
+    };
     let takes_room = |task: &Task| match task.observed() {
         TaskState::New | TaskState::Pending => task.service_id != service.id && is_awaited(task),
         state => state <= TaskState::Running && (task.node_id == node || is_arriving(task)),
@@ -290,6 +298,18 @@ fn follows_move_to(task: &Task, node: &str, view: ClusterView<'_>) -> bool {
     let own = view.state.moving_volumes().filter(|volume| view.mounts(&service, volume.name()));
     let mut moves = own.filter_map(|volume| volume.moving.as_ref());
     moves.any(|record| record.source_node_id == task.node_id && record.target_node_id == node)
+}
+
+/// Whether this node is the standby of a task's volume, whose primary has a fault. It keeps the room for that task,
+/// also while the user has yet to decide.
+fn awaits_standby(task: &Task, node: &str, view: ClusterView<'_>) -> bool {
+    let Some(service) = view.state.service(task.service_id()) else { return false };
+    let has_fault = |volume: &Volume| {
+        let is_away = view.world.machines.get(&volume.node_id).is_none_or(|primary| !primary.is_connected());
+        is_away || skep_domain::volumes::is_unavailable(view.state, volume)
+    };
+    let mut own = view.state.volumes_with_standby().filter(|volume| view.mounts(&service, volume.name()));
+    own.any(|volume| volume.standby.as_ref().is_some_and(|standby| standby.node_id == node) && has_fault(volume))
 }
 
 /// Whether the network of a service, if it has one, is sure to have the addresses for another task.

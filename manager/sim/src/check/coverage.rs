@@ -159,6 +159,7 @@ fn is_rare(check: Violation) -> bool {
             | Violation::NoStandbyFailover
             | Violation::ForecastFailover
             | Violation::ForecastLoss
+            | Violation::OutdatedRecovery
             | Violation::OutdatedFailover
             | Violation::FalseLostWrites
             | Violation::Unfenced

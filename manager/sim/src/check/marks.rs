@@ -38,6 +38,8 @@ pub(crate) enum Mark {
     MoveCompleted,
     MoveFailed,
     Adoption,
+    RecoveryFromNode,
+    RecoveryFromBackup,
     /// The primary of a volume with a manual failover was lost for long.
     ManualStandbyWaits,
     StandbyReplaced,
@@ -75,6 +77,8 @@ impl Mark {
                 | Self::FailoverOfDaemon
                 | Self::MoveFailed
                 | Self::Adoption
+                | Self::RecoveryFromNode
+                | Self::RecoveryFromBackup
                 | Self::ManualStandbyWaits
                 | Self::FailoverCompleted
                 | Self::FailoverCancelled

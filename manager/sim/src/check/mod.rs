@@ -18,6 +18,7 @@ mod marks;
 mod paths;
 mod placement;
 mod protection;
+mod recovery;
 mod removals;
 mod requests;
 mod restarts;
@@ -39,7 +40,7 @@ pub(crate) use view::ClusterView;
 pub use violation::Violation;
 
 use crate::managers::Commit;
-use crate::script::ScriptStep;
+use crate::script::{ScriptStep, UserRequest};
 
 #[derive(Default)]
 pub(crate) struct Checkers {
@@ -83,6 +84,9 @@ impl Checkers {
         self.stops.note_step(step, view.now);
         self.standbys.note_step(step, view);
         self.rollouts.observe(history, view, findings);
+        if let ScriptStep::Request(UserRequest::Recover(volume)) = step {
+            recovery::check_choice(volume, history, view, findings);
+        }
         if matches!(step, ScriptStep::Settle) {
             check_settled(history, view, findings);
             self.rollouts.check_unfinished(history, view, findings);

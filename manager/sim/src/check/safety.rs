@@ -24,6 +24,8 @@ pub(super) struct Safety {
     single: BTreeSet<usize>,
     /// By volume: the user has given up the writes of all processes before this one.
     adoptions: BTreeMap<String, usize>,
+    /// The tasks that had such a copy. A node that has lost the managers may restart them.
+    given_up: BTreeSet<String>,
     /// By id: the moves in which the managers have given up the writes that they have named.
     failovers: BTreeMap<String, VolumeMove>,
     /// The processes whose addresses and reservations the managers have lost in a restore.
@@ -76,6 +78,11 @@ impl Safety {
             };
             if !record.is_failover {
                 self.adoptions.insert(volume.name().into(), view.world.processes.len());
+                let has_old_copy = |process: &&TaskProcess| {
+                    process.node() != volume.node_id && process.workload.volume.as_deref() == Some(volume.name())
+                };
+                let on_source = view.world.processes.iter().filter(|process| process.node() == record.source_node_id);
+                self.given_up.extend(on_source.filter(has_old_copy).map(|process| process.task().id.clone()));
             } else if self.failovers.insert(record.id.clone(), record.clone()).is_none() {
                 let former = &view.world.machines[&record.source_node_id];
                 let has_worked = former.is_connected() && view.now.since(former.last_event) > REACTION_TIME;
@@ -202,6 +209,7 @@ impl Safety {
             .iter()
             .enumerate()
             .skip(adopted.max(forgotten))
+            .filter(|(_, other)| !self.given_up.contains(&other.task().id))
             .filter(|(_, other)| !self.is_reported_lost(other, other.started, view));
         let Some((pid, last)) = writers.rfind(|(pid, other)| other.is_reported && had_same_data(pid, other)) else {
             return;

@@ -27,6 +27,9 @@ pub enum Violation {
     /// A copy is far behind, and no condition says so.
     #[strum(to_string = "standby/silently-unprotected")]
     SilentlyUnprotected,
+    /// A recovery continues with an older copy than it could have.
+    #[strum(to_string = "recovery/outdated")]
+    OutdatedRecovery,
     /// A standby takes over from a machine that works.
     #[strum(to_string = "safety/needless-failover")]
     NeedlessFailover,

@@ -2,13 +2,14 @@
 
 use skep_admission::validate;
 use skep_domain::{one_off, routing};
+use skep_plan::moves::recovery::ListedRepository;
 use skep_plan::moves::{self, MoveMode};
 use skep_plan::rebalance;
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{
-    Action, Availability, Cluster, DataPath, DeployStackRequest, ManagerInfo, Node, Role, Service, StackDocument,
-    UpdateRoutingRequest,
+    Action, Availability, Cluster, DataPath, DeployStackRequest, ManagerInfo, Node, Role, Service, SnapshotSource,
+    StackDocument, UpdateRoutingRequest,
 };
 use skep_stacks::stack;
 use skep_state::State;
@@ -20,7 +21,13 @@ const AUTHOR: &str = "user@n1";
 const FLOATING_IP: &str = "203.0.113.9";
 
 impl Managers {
-    pub(crate) fn handle(&mut self, request: &UserRequest, now: UnixTime) -> Result<(), Refusal> {
+    /// `list_backups`: what the repository has of the volume with an id.
+    pub(crate) fn handle(
+        &mut self,
+        request: &UserRequest,
+        list_backups: impl Fn(&str) -> ListedRepository,
+        now: UnixTime,
+    ) -> Result<(), Refusal> {
         let (state, id) = (&self.log.state, self.ids.generate());
         let actions = match request {
             UserRequest::Create(definition) => {
@@ -69,8 +76,12 @@ impl Managers {
                 moves::start(state, volume, &node(state, to)?, MoveMode::Copy, &id, now)?.0
             }
             UserRequest::Recover(volume) => {
-                let recovery = moves::recovery::LostVolumes::of(state, volume)?.choose(&[], None, &[])?;
-                moves::recovery::adopt(state, &Vec::from_iter(recovery.copies.into_keys()), &recovery.node, &id, now)?.0
+                let lost = moves::recovery::LostVolumes::of(state, volume)?;
+                let listed = Vec::from_iter(lost.volumes.iter().map(|volume| list_backups(&volume.id)));
+                let recovery = lost.plan(&listed, None, &[])?;
+                let open =
+                    |_: &str, _: &str, id: &str| SnapshotSource { id: id.to_owned(), ..SnapshotSource::default() };
+                moves::recovery::start(state, &recovery.sources(open), &recovery.node, &id, now)?.0
             }
             UserRequest::Adopt(volume, on) => {
                 moves::start(state, volume, &node(state, on)?, MoveMode::ForcedAdopt, &id, now)?.0

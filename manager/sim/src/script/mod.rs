@@ -70,6 +70,8 @@ pub enum ScriptStep {
     Delay(Duration),
     /// `refuse 3`: the log refuses so many proposals.
     Refuse(u32),
+    /// `back-up data`: the node of a volume adds a snapshot to the repository.
+    BackUpVolume(String),
     /// `backup`: saves the managers' state.
     Backup,
     /// `restore`: the managers return to the last backup.
@@ -103,7 +105,7 @@ pub enum UserRequest {
     Move(String, String),
     /// `adopt data n2`: the copy on that node becomes the volume, whatever it contains.
     Adopt(String, String),
-    /// `recover data`: continues with the newest copy on a node. The simulation has no repositories.
+    /// `recover data`: continues with the newest copy, on a node or in the repository.
     Recover(String),
     /// `promote n2`: the node counts as a manager. The log does not depend on its machine.
     Promote(String),
@@ -179,6 +181,8 @@ pub enum Listing {
     Services,
     /// The volumes on the disks.
     Volumes,
+    /// The catalogue of each volume, the newest copy first.
+    Copies,
     /// What users learn about standby copies.
     Standby,
     /// The machines that have the floating IP, and its voters.
@@ -212,6 +216,7 @@ impl FromStr for ScriptStep {
             ["leader-clock", offset] => Self::LeaderClock(world::offset_ns(offset)?),
             ["delay", time] => Self::Delay(duration(time)?),
             ["refuse", count] => Self::Refuse(parse(count)?),
+            ["back-up", volume] => Self::BackUpVolume(volume.into()),
             ["backup"] => Self::Backup,
             ["restore"] => Self::Restore,
             [event, node] if MachineEvent::from_str(event).is_ok() => Self::Machine(parse(event)?, node.into()),

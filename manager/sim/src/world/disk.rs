@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
 
+use skep_lifecycle::moves::{Incoming, LocalCopies, former_name};
 use skep_lifecycle::volume::{VolumeUse, admits, first_data_version, may_create, next_data_version};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{DataVersion, MissingImage, NodeVolumes, VolumeClaim, VolumeFacts};
+use skep_proto::v1::{DataVersion, MissingImage, MovedVolume, NodeVolumes, VolumeClaim, VolumeFacts};
 
 use super::standby::StoredStandby;
 use crate::script::Behaviour;
@@ -26,10 +27,12 @@ pub(crate) struct Disk {
     pub(super) frozen: BTreeSet<String>,
     /// The copies that moves to this machine have made so far.
     pub(super) incoming: BTreeMap<String, VolumeCopy>,
+    /// By name: the move whose last pass is on the disk.
+    pub(super) completed: BTreeMap<String, String>,
     /// The names of those whose moves have failed. Like retained copies, they do not expire in the model.
     pub(super) incomplete: BTreeSet<String>,
     /// The copies that moves from this machine have left behind.
-    pub(super) retained: BTreeMap<String, VolumeCopy>,
+    pub(crate) retained: BTreeMap<String, VolumeCopy>,
     /// By the id of the copy.
     pub(super) standbys: BTreeMap<String, StoredStandby>,
     /// The anonymous volumes of ended processes, each with the name of its service.
@@ -46,6 +49,8 @@ pub(crate) struct VolumeCopy {
     pub(crate) subvolume: String,
     /// The epoch, and the deadline in true time.
     pub(crate) lease: Option<(i64, UnixTime)>,
+    /// The last moment at which it was written, copied, or installed, in true time. Only checkers read this.
+    pub(crate) current_at: UnixTime,
     created: UnixTime,
     changed: UnixTime,
 }
@@ -150,8 +155,65 @@ impl Disk {
         self.standbys.get(standby_id)?.taken
     }
 
+    /// The copy of a volume in a standby copy.
+    pub(crate) fn standby_copy(&self, standby_id: &str, name: &str) -> Option<&VolumeCopy> {
+        self.standbys.get(standby_id)?.volumes.get(name)
+    }
+
+    /// All complete copies with this name, also renamed ones.
+    pub(crate) fn copies_of(&self, name: &str) -> impl Iterator<Item = &VolumeCopy> {
+        let is_own = move |other: &String| other == name || other.starts_with(&format!("{name}-former-"));
+        let of_standbys = self.standbys.values().flat_map(|stored| &stored.volumes);
+        let all = self.volumes.iter().chain(&self.retained).chain(of_standbys);
+        all.filter(move |(other, _)| is_own(other)).map(|(_, copy)| copy)
+    }
+
+    pub(super) fn local_copies(&self, volume: &MovedVolume, move_id: &str) -> LocalCopies {
+        let name = &volume.name;
+        let incoming =
+            match (self.completed.get(name).is_some_and(|id| id == move_id), self.incoming.contains_key(name)) {
+                (false, _) => Incoming::Incomplete,
+                (true, true) => Incoming::Complete,
+                (true, false) => Incoming::Installed,
+            };
+        LocalCopies {
+            volume: self.volumes.get(name).map(|own| own.subvolume.clone()),
+            has_retained: self.retained.contains_key(name),
+            has_former: former_name(volume).is_some_and(|former| self.volumes.contains_key(former)),
+            incoming,
+        }
+    }
+
+    /// Gives a volume another name, or else its retained copy.
+    pub(super) fn displace(&mut self, name: &str) {
+        let Some(former) = self.volumes.remove(name).or_else(|| self.retained.remove(name)) else { return };
+        let mut names = (1..).map(|number| format!("{name}-former-{number}"));
+        let free = names.find(|other| !self.volumes.contains_key(other)).unwrap_or_default();
+        self.volumes.insert(free, VolumeCopy { lease: None, ..former });
+    }
+
+    /// Makes a copy the volume. It gets its data version from the next claim.
+    pub(super) fn install(&mut self, name: &str, copy: VolumeCopy, now: UnixTime) {
+        self.volumes.insert(name.to_owned(), VolumeCopy { data_version: None, lease: None, current_at: now, ..copy });
+        self.retained.remove(name);
+    }
+
+    /// The content for a backup. As on a real node, the data version advances first.
+    pub(super) fn back_up(&mut self, name: &str, claims: &[VolumeClaim], now: UnixTime) -> Result<VolumeCopy, Error> {
+        self.require_working()?;
+        let claim = claims.iter().find(|claim| claim.name == name && claim.has_data).ok_or(Error::NoVolume)?;
+        let identity = self.new_identity(now);
+        let volume = self.volumes.get_mut(name).filter(|_| !self.frozen.contains(name)).ok_or(Error::NoVolume)?;
+        if claim.superseded || !admits(claim, volume.data_version) {
+            return Err(Error::OtherData);
+        }
+        volume.data_version = next_data_version(claim, volume.data_version, VolumeUse::StartOrEnd, identity);
+        Ok(VolumeCopy { current_at: now, ..volume.clone() })
+    }
+
     fn new_identity(&self, now: UnixTime) -> u64 {
-        now.as_ns().cast_unsigned() + self.serial_number
+        // Like a random one, it differs from others in its upper half too.
+        (now.as_ns().cast_unsigned() + self.serial_number).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
     /// Returns the content before the write.
@@ -159,7 +221,7 @@ impl Disk {
         let Some(volume) = name.and_then(|name| self.volumes.get_mut(name)) else { return Content::new() };
         let before = volume.content.clone();
         *volume.content.entry(pid).or_default() += 1;
-        volume.changed = now;
+        (volume.changed, volume.current_at) = (now, now);
         before
     }
 
@@ -176,10 +238,16 @@ impl Disk {
         NodeVolumes {
             present: self.volumes.iter().map(|(name, volume)| (name.clone(), facts(volume))).collect(),
             retained: self.retained.iter().map(|(name, volume)| (name.clone(), volume.changed.as_ns())).collect(),
+            retained_versions: versions(&self.retained),
             incomplete: self.incomplete.iter().cloned().collect(),
             free_bytes: self.free_bytes,
             left: self.left.clone(),
             ..NodeVolumes::default()
         }
     }
+}
+
+/// The data versions of some copies, by name.
+pub(super) fn versions(copies: &BTreeMap<String, VolumeCopy>) -> BTreeMap<String, DataVersion> {
+    copies.iter().filter_map(|(name, copy)| Some((name.clone(), copy.data_version?))).collect()
 }

@@ -10,6 +10,7 @@ mod floating;
 mod machine;
 mod moves;
 mod process;
+mod repository;
 mod routers;
 mod session;
 mod standby;
@@ -20,14 +21,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::Service;
+use skep_proto::v1::{Service, Volume};
 
 use clients::Clients;
-pub(crate) use disk::Content;
+pub(crate) use disk::{Content, VolumeCopy};
 use floating::Takeover;
 use machine::Daemon;
 pub(crate) use machine::{MAX_NORMAL_LATENCY, NodeMachine};
 pub(crate) use process::{End, SlotId, TaskProcess, Workload, reserved_memory};
+pub(crate) use repository::Repository;
 pub(crate) use routers::DRAIN_TIMEOUT;
 use routers::Routers;
 pub use steps::ImageFault;
@@ -46,6 +48,7 @@ pub(crate) struct World {
     pub(crate) clients: Clients,
     pub(crate) routers: Routers,
     pub(crate) underlay: Underlay,
+    pub(crate) repository: Repository,
     /// Each time that a machine has got the floating IP.
     pub(crate) takeovers: Vec<Takeover>,
     last_advance: UnixTime,
@@ -67,7 +70,7 @@ impl World {
             machine.advance(&mut self.processes, &self.routers, now);
         }
         standby::advance(&mut self.machines, now);
-        moves::advance(&mut self.machines, &self.processes, now);
+        moves::advance(&mut self.machines, &self.processes, &self.repository, now);
         for machine in self.machines.values_mut() {
             session::report(machine, &mut self.processes, &self.routers, managers, now);
         }
@@ -108,6 +111,14 @@ impl World {
             (machine.latency, machine.peer_latency) = (Duration::ZERO, Duration::ZERO);
             machine.backlog_until = machine.backlog_until.min(now);
         }
+    }
+
+    /// Has the node of a volume add a snapshot to the repository.
+    pub(crate) fn back_up(&mut self, volume: &Volume, now: UnixTime) -> Result<(), Refusal> {
+        let machine = self.machines.get_mut(&volume.node_id).filter(|machine| machine.is_connected());
+        let machine = machine.ok_or("its node is away")?;
+        self.repository.add(&volume.id, machine.disk.back_up(volume.name(), &machine.assignment.volumes, now)?);
+        Ok(())
     }
 
     pub(crate) fn kill(&mut self, service: &str, slot: u64, now: UnixTime) {

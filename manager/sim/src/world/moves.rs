@@ -1,14 +1,16 @@
-//! The part of the machines in moves of volumes. Models `worker/src/moves/`.
+//! The part of the machines in moves of volumes. [`skep_lifecycle::moves`] decides each step, as it does for the
+//! worker. This module only models the disk and the time.
 
 use std::collections::BTreeMap;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
+use skep_lifecycle::moves::{Incoming, InstallStep, MoveStep, Pass, Preparation, install_step, next_step, preparation};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{MoveFacts, MoveOrder, MovePhase, MoveReport};
+use skep_proto::v1::{MoveFacts, MoveOrder, MovePhase, MoveReport, MovedVolume};
 
-use super::disk::{Disk, Error};
-use super::{NodeMachine, TaskProcess, standby};
+use super::disk::{Disk, Error, VolumeCopy};
+use super::{NodeMachine, Repository, TaskProcess, standby};
 
 const PASS_TIME: Duration = Duration::from_secs(1);
 /// How often a standby that is to take over looks whether the lease has ended.
@@ -21,12 +23,19 @@ pub(super) struct Transfer {
     pub(super) pass_end: Option<UnixTime>,
 }
 
+/// What a step may read besides the disk of the target.
 #[derive(Clone, Copy)]
-struct PassTimes {
+struct Surroundings<'a> {
+    /// `None`: it can't be reached.
+    source: Option<&'a NodeMachine>,
+    processes: &'a [TaskProcess],
+    repository: &'a Repository,
+    /// The volumes that processes of the target have mounted.
+    open_volumes: &'a [String],
     now: UnixTime,
     /// By the clock of the target.
     wall: UnixTime,
-    length: Duration,
+    pass_time: Duration,
 }
 
 /// Carries out the orders that need only the machine's own disk.
@@ -42,12 +51,18 @@ pub(super) fn apply_orders(machine: &mut NodeMachine) {
     }
     disk.incomplete.extend(disk.incoming.keys().cloned());
     disk.incoming.retain(|name, _| orders.incoming.iter().flat_map(names).any(|ordered| ordered == name));
+    disk.completed.retain(|_, id| orders.incoming.iter().any(|order| order.id == *id));
     disk.incomplete.retain(|name| !disk.incoming.contains_key(name));
     machine.transfers.retain(|id, _| orders.incoming.iter().any(|order| order.id == *id));
 }
 
 /// Lets each target copy and install its volumes.
-pub(super) fn advance(machines: &mut BTreeMap<String, NodeMachine>, processes: &[TaskProcess], now: UnixTime) {
+pub(super) fn advance(
+    machines: &mut BTreeMap<String, NodeMachine>,
+    processes: &[TaskProcess],
+    repository: &Repository,
+    now: UnixTime,
+) {
     let mut orders = Vec::new();
     for target in machines.values().filter(|machine| machine.is_connected()) {
         let incoming = target.assignment.moves.iter().flat_map(|moves| &moves.incoming);
@@ -62,10 +77,12 @@ pub(super) fn advance(machines: &mut BTreeMap<String, NodeMachine>, processes: &
         twin.disk = target.disk.clone();
         let source = if order.peer_node_id == name { Some(&twin) } else { source };
         let round_trip = 2 * source.map_or(Duration::ZERO, |source| source.peer_latency + target.peer_latency);
-        let times = PassTimes { now, wall: target.clock.wall(now), length: PASS_TIME + round_trip };
+        let open_volumes = &Vec::from_iter(target.pids().filter_map(|pid| processes[pid].workload.volume.clone()));
+        let (wall, pass_time) = (target.clock.wall(now), PASS_TIME + round_trip);
+        let around = Surroundings { source, processes, repository, open_volumes, now, wall, pass_time };
         let transfer = target.transfers.entry(order.id.clone()).or_default();
         transfer.report.lost = transfer.report.lost.or(lost);
-        if let Poll::Ready(Err(error)) = transfer.advance(&order, &mut target.disk, source, processes, times) {
+        if let Poll::Ready(Err(error)) = transfer.advance(&order, &mut target.disk, around) {
             transfer.report.error = error.to_string();
         }
         machines.insert(name, target);
@@ -80,41 +97,37 @@ pub(super) fn facts(machine: &NodeMachine) -> Option<MoveFacts> {
 }
 
 impl Transfer {
-    fn advance(
-        &mut self,
-        order: &MoveOrder,
-        disk: &mut Disk,
-        source: Option<&NodeMachine>,
-        processes: &[TaskProcess],
-        PassTimes { now, wall, length }: PassTimes,
-    ) -> Poll<Result<(), Error>> {
-        if order.phase() == MovePhase::Switched && !self.report.installed {
-            install(order, disk)?;
-            (self.report.installed, self.report.error) = (true, String::new());
-        }
-        if self.report.installed || order.pass <= self.report.completed_pass || !self.report.error.is_empty() {
-            return Poll::Pending;
-        }
+    fn advance(&mut self, order: &MoveOrder, disk: &mut Disk, around: Surroundings<'_>) -> Poll<Result<(), Error>> {
+        let (is_first, now) = (self.report.completed_pass == 0, around.now);
+        let pass = match next_step(order, &self.report, !is_first) {
+            MoveStep::Wait => return Poll::Pending,
+            MoveStep::Install => {
+                order.volumes.iter().try_for_each(|volume| install(order, volume, disk, around))?;
+                (self.report.installed, self.report.error) = (true, String::new());
+                return Poll::Ready(Ok(()));
+            }
+            MoveStep::Pass(pass) => pass,
+        };
         for spec in &order.images {
             ready!(disk.fetch(&spec.image, now))?;
         }
-        if now < *self.pass_end.get_or_insert(now + length) {
+        if now < *self.pass_end.get_or_insert(now + around.pass_time) {
             return Poll::Pending;
         }
-        let is_first = self.report.completed_pass == 0;
-        match (order.phase(), source) {
-            _ if order.adopt && self.report.lost.is_some() => {}
-            _ if order.adopt && !order.standby_id.is_empty() => {
+        match (pass, around.source) {
+            (Pass::AwaitLeaseEnd, _) if self.report.lost.is_some() => {}
+            (Pass::AwaitLeaseEnd, _) => {
                 self.pass_end = Some(now + LEASE_POLL_INTERVAL);
                 return Poll::Pending;
             }
-            _ if order.adopt => require_copies(order, disk)?,
-            (MovePhase::Copying, None) => return Poll::Pending,
-            (_, Some(source)) if !order.standby_id.is_empty() => {
-                standby::pull(&order.standby_id, source, disk, wall, now)?
+            (Pass::Prepare, _) => order.volumes.iter().try_for_each(|volume| prepare(order, volume, disk, around))?,
+            (Pass::ConfirmCopy, _) => confirm_copy(order, disk)?,
+            (Pass::PullSnapshot { .. }, Some(source)) => {
+                standby::pull(&order.standby_id, source, disk, around.wall, now)?
             }
-            (phase, Some(source)) if phase == MovePhase::Copying || !is_first => copy(order, source, processes, disk)?,
-            _ => return Poll::Ready(Err(Error::Connection)),
+            (Pass::CopyLive | Pass::CopyLast, Some(source)) => copy(order, source, around.processes, disk)?,
+            (_, None) if order.phase() == MovePhase::Copying => return Poll::Pending,
+            (_, None) => return Poll::Ready(Err(Error::Connection)),
         }
         (self.report.completed_pass, self.report.was_full, self.pass_end) = (order.pass, is_first, None);
         Poll::Ready(Ok(()))
@@ -137,32 +150,60 @@ fn copy(order: &MoveOrder, source: &NodeMachine, processes: &[TaskProcess], targ
             return Err(Error::Full);
         }
         target.volumes.retain(|other, _| is_conversion || other != name);
-        let mut copy = volume.clone();
-        (copy.subvolume, copy.lease) = (if order.to_subvolume { order.id.clone() } else { String::new() }, None);
-        target.incoming.insert(name.clone(), copy);
+        store_incoming(order, name, volume.clone(), target);
     }
     Ok(())
 }
 
-fn require_copies(order: &MoveOrder, disk: &Disk) -> Result<(), Error> {
-    let has_all = names(order).all(|name| disk.volumes.contains_key(name) || disk.retained.contains_key(name));
-    has_all.then_some(()).ok_or(Error::NoVolume)
+fn store_incoming(order: &MoveOrder, name: &str, mut copy: VolumeCopy, disk: &mut Disk) {
+    (copy.subvolume, copy.lease) = (if order.to_subvolume { order.id.clone() } else { String::new() }, None);
+    disk.incoming.insert(name.to_owned(), copy);
+    if order.adopt || order.phase() == MovePhase::LastCopy {
+        disk.completed.insert(name.to_owned(), order.id.clone());
+    }
 }
 
-fn install(order: &MoveOrder, disk: &mut Disk) -> Result<(), Error> {
+fn confirm_copy(order: &MoveOrder, disk: &Disk) -> Result<(), Error> {
+    let is_on_disk = |volume| disk.local_copies(volume, &order.id).incoming != Incoming::Incomplete;
+    order.volumes.iter().all(is_on_disk).then_some(()).ok_or(Error::Connection)
+}
+
+fn prepare(order: &MoveOrder, volume: &MovedVolume, disk: &mut Disk, around: Surroundings<'_>) -> Result<(), Error> {
+    let snapshot = match preparation(volume, &disk.local_copies(volume, &order.id)) {
+        Preparation::Ready => return Ok(()),
+        Preparation::Missing => return Err(Error::NoVolume),
+        Preparation::Restore(snapshot) => snapshot,
+    };
     disk.require_working()?;
-    for name in names(order) {
-        if !order.standby_id.is_empty() {
-            standby::promote(&order.standby_id, name, disk)?;
-        } else if !disk.volumes.contains_key(name) || disk.frozen.contains(name) && disk.incoming.contains_key(name) {
-            let copies = if order.adopt { &mut disk.retained } else { &mut disk.incoming };
-            let mut volume = copies.remove(name).ok_or(Error::NoVolume)?;
-            (volume.data_version, volume.lease) = (None, None);
-            disk.volumes.insert(name.clone(), volume);
-            disk.retained.remove(name);
-        }
+    if disk.is_full {
+        return Err(Error::Full);
     }
+    let restored = snapshot.and_then(|snapshot| around.repository.find(&snapshot.id));
+    store_incoming(order, &volume.name, restored.cloned().unwrap_or_default(), disk);
     Ok(())
+}
+
+fn install(order: &MoveOrder, volume: &MovedVolume, disk: &mut Disk, around: Surroundings<'_>) -> Result<(), Error> {
+    disk.require_working()?;
+    let name = &volume.name;
+    loop {
+        let copies = disk.local_copies(volume, &order.id);
+        let chosen = match install_step(order, volume, &copies) {
+            InstallStep::Displace if around.open_volumes.contains(name) => return Err(Error::InUse),
+            InstallStep::Displace => {
+                disk.displace(name);
+                continue;
+            }
+            InstallStep::TakeIncoming if copies.incoming == Incoming::Installed => return Ok(()),
+            InstallStep::Promote | InstallStep::TakeExisting if copies.volume.is_some() => return Ok(()),
+            InstallStep::TakeIncoming => disk.incoming.remove(name),
+            InstallStep::Promote => standby::take_copy(&order.standby_id, name, disk),
+            InstallStep::TakeFormer(former) => disk.volumes.remove(former),
+            InstallStep::TakeExisting => disk.retained.remove(name),
+        };
+        disk.install(name, chosen.ok_or(Error::NoVolume)?, around.now);
+        return Ok(());
+    }
 }
 
 fn names(order: &MoveOrder) -> impl Iterator<Item = &String> {

@@ -67,7 +67,7 @@ fn voters_change_one_by_one_and_only_with_a_majority() {
     w.cut_off("node1", PortAnswer::None);
     w.cut_off("node2", PortAnswer::None);
     w.rest(10);
-    // A restore gives them up, if no voter answers.
+    // A restore gives them up, unless the voters that answer form a majority with the new manager.
     let restored = |answering: &str| {
         skep_domain::routing::with_sole_voter(&w.state, skep_proto::id::NodeId::new("node0"), |id| id == answering)
     };

@@ -1,6 +1,8 @@
 //! Moves of volumes and drains, with simulated nodes that follow their orders.
 
+use skep_domain::volumes::catalogue::Place;
 use skep_domain::volumes::move_error::MoveError;
+use skep_plan::moves::recovery::{Choice, ListedRepository, ListedSnapshot, LostVolumes};
 use skep_plan::moves::{self, MoveMode};
 use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
 use skep_proto::time::UnixTime;
@@ -542,93 +544,103 @@ fn a_move_interrupts_no_job() {
     assert_eq!(w.ready("migrate"), running);
 }
 
+fn stored(w: &Stepper, name: &str) -> Volume {
+    Volume::clone(&w.state.volume(VolumeId::new(name)).unwrap())
+}
+
+fn snapshot_id(choice: &Choice) -> Option<&str> {
+    match &choice.copy.as_ref()?.place {
+        Place::Repository { snapshot, .. } => Some(snapshot),
+        Place::Node(..) => None,
+    }
+}
+
 #[test]
 fn a_recovery_takes_the_newest_copy_whose_origin_is_known() {
-    use moves::recovery::{CandidateCopy, CopySource, LostVolumes, RepositoryContent};
-
-    let mut w = world();
-    start(&mut w, "node1", MoveMode::Copy).unwrap();
-    (0..30).for_each(|_| step(&mut w));
+    let (mut w, version) =
+        (world(), |identity: u32, epoch, generation| DataVersion::of_lineage(identity, epoch, generation));
     assert!(LostVolumes::of(&w.state, "data").unwrap_err().message.contains("is not lost"));
-    let (now, owner) = (w.now, w.state.volume(VolumeId::new("data")).unwrap().hostname.clone());
-    // Both lie about the time, and the second has never had the volumes.
-    for node in ["node0", "node2"] {
-        let retained = ["data", "log"].map(|name| (name.to_owned(), now + SECOND)).into();
-        change_facts(&mut w, node, |facts| facts.volumes.get_or_insert_default().retained = retained);
+    // The volumes were on node1 before. Both nodes lie about the version, and node2 has never had the volumes.
+    for name in ["data", "log"] {
+        let copies = vec![CopyRecord { node_id: "node1".into(), version: Some(version(1, 1, 5)) }];
+        w.must(vec![Action::put(Volume { copies, data_version: Some(version(1, 2, 3)), ..stored(&w, name) })]);
+        for (node, claimed) in [("node1", version(1, 1, 99)), ("node2", version(1, 9, 1))] {
+            change_facts(&mut w, node, |facts| {
+                let report = facts.volumes.get_or_insert_default();
+                report.retained.insert(name.to_owned(), 1);
+                report.retained_versions.insert(name.to_owned(), claimed);
+            });
+        }
     }
-    w.remove_node("node1");
-    let choose = |world: &Stepper, host: &str, content_ns, error: Option<&str>| {
-        let source = CopySource::Backup { target: "/backup".into(), snapshot: "1".into(), host: host.into() };
-        let (snapshots, error) = (vec![CandidateCopy { source, content_ns }], error.map(str::to_owned));
-        let listed = RepositoryContent { volume: "data".into(), is_of_swarm: false, snapshots, error };
-        LostVolumes::of(&world.state, "data")?.choose(&[listed], None, &[])
+    w.remove_node("node0");
+    let plan = |world: &Stepper, snapshots: Result<Option<DataVersion>, &str>| {
+        let snapshot = |version| vec![ListedSnapshot { id: "1".into(), started_ns: world.now, version }];
+        let snapshots = snapshots.map(snapshot).map_err(str::to_owned);
+        let listed =
+            ListedRepository { volume: "data".into(), target: "/backup".into(), is_of_swarm: false, snapshots };
+        LostVolumes::of(&world.state, "data")?.plan(&[listed], None, &[])
     };
-    for (host, time, is_backup) in [(owner.as_str(), 1, false), (&owner, now, true), ("former", now, false)] {
-        let chosen = choose(&w, host, time, None).unwrap();
-        assert_eq!((chosen.node.id.as_str(), chosen.copies.len()), ("node0", 2));
-        assert_eq!(matches!(chosen.copies["data"].source, CopySource::Backup { .. }), is_backup, "{host} at {time}");
-        assert!(chosen.warnings[0].contains("origin is unknown"), "{:?}", chosen.warnings);
+    for (what, of_snapshot, is_chosen) in [
+        ("made before the move", Some(version(1, 1, 5)), false),
+        ("beyond what node1 can have", Some(version(1, 1, 6)), true),
+        ("made after the move", Some(version(1, 2, 1)), true),
+        ("of another volume", Some(version(2, 7, 1)), false),
+        ("without a version", None, false),
+    ] {
+        let planned = plan(&w, Ok(of_snapshot)).unwrap();
+        assert_eq!((planned.node.id.as_str(), planned.choices.len()), ("node1", 2), "{what}");
+        assert_eq!(snapshot_id(&planned.choices["data"]).is_some(), is_chosen, "{what}");
+        assert_eq!(planned.displaced.contains("data"), is_chosen, "{what}");
+        assert!(planned.warnings.iter().any(|warning| warning.contains("origin is unknown")), "{:?}", planned.warnings);
     }
     // A repository that can't be read counts only if it has something newer.
-    choose(&w, &owner, 1, Some("no answer")).unwrap();
-    let data = Volume { moved_backup_ns: now, ..Volume::clone(&w.state.volume(VolumeId::new("data")).unwrap()) };
-    w.must(vec![Action::put(data)]);
-    assert!(choose(&w, &owner, 1, Some("no answer")).unwrap_err().message.contains("can't be read"));
-    add_copy(&mut w, "node0", "data");
-    let chosen = choose(&w, &owner, now, None).unwrap();
-    assert!(
-        chosen.displaced.contains("data") && chosen.warnings.iter().any(|warning| warning.contains("data-former-"))
-    );
+    plan(&w, Err("no answer")).unwrap();
+    let own_backup = Some(OwnBackup { target: "/backup".into(), started_ns: 1, version: Some(version(1, 2, 1)) });
+    w.must(vec![Action::put(Volume { own_backup, ..stored(&w, "data") })]);
+    assert!(plan(&w, Err("no answer")).unwrap_err().message.contains("can't be read"));
 }
 
 #[test]
 fn a_recovery_takes_only_the_recorded_snapshot_of_the_swarm() {
-    use moves::recovery::{CandidateCopy, CopySource, LostVolumes, RepositoryContent};
-
     let mut w = world();
     w.remove_node("node0");
+    let backups = Some(SwarmBackups { settings: Some(BackupSettings::default()), ..SwarmBackups::default() });
+    w.must(vec![Action::put(Cluster { backups, ..Cluster::clone(&w.state.cluster().unwrap()) })]);
     for name in ["data", "log"] {
         let swarm_backup = Some(BackupResult { good_ns: 7, snapshot: format!("{name}1"), ..BackupResult::default() });
-        w.must(vec![Action::put(Volume {
-            swarm_backup,
-            ..Volume::clone(&w.state.volume(VolumeId::new(name)).unwrap())
-        })]);
+        w.must(vec![Action::put(Volume { swarm_backup, ..stored(&w, name) })]);
     }
     // All snapshots claim a time in the future.
     let listed = |volume: &str, ids: &[&str]| {
-        let copy = |id: &&str| CandidateCopy {
-            source: CopySource::Backup { target: "/backup".into(), snapshot: (*id).into(), host: "node0".into() },
-            content_ns: w.now + SECOND,
-        };
-        let snapshots = ids.iter().map(copy).collect();
-        RepositoryContent { volume: volume.into(), is_of_swarm: true, snapshots, error: None }
+        let snapshot = |id: &&str| ListedSnapshot { id: (*id).into(), started_ns: w.now + SECOND, version: None };
+        let snapshots = Ok(ids.iter().map(snapshot).collect());
+        ListedRepository { volume: volume.into(), target: "/backup".into(), is_of_swarm: true, snapshots }
     };
-    let choose = |ids: &[&str], named: &[String]| {
-        LostVolumes::of(&w.state, "data")?.choose(&[listed("data", ids), listed("log", &["log1"])], None, named)
+    let plan = |ids: &[&str], named: &[String]| {
+        LostVolumes::of(&w.state, "data")?.plan(&[listed("data", ids), listed("log", &["log1"])], None, named)
     };
-    let chosen = choose(&["data1", "forged"], &[]).unwrap();
-    assert_eq!(
-        chosen.copies["data"],
-        CandidateCopy { content_ns: 7, ..listed("data", &["data1"]).snapshots.remove(0) }
-    );
-    assert!(chosen.warnings[0].contains("--snapshot forged data"), "{:?}", chosen.warnings);
+    let planned = plan(&["data1", "forged"], &[]).unwrap();
+    assert_eq!(snapshot_id(&planned.choices["data"]), Some("data1"));
+    assert_eq!(planned.choices["data"].copy.as_ref().unwrap().content_ns, 7);
+    assert!(planned.warnings[0].contains("--snapshot forged data"), "{:?}", planned.warnings);
     for ids in [&["data0"][..], &[]] {
-        assert!(choose(ids, &[]).unwrap_err().message.contains("is not in its repository"), "{ids:?}");
+        assert!(plan(ids, &[]).unwrap_err().message.contains("is not in its repository"), "{ids:?}");
     }
     let named = ["data".to_owned()];
-    assert_eq!(choose(&["data0"], &named).unwrap().copies["data"], listed("data", &["data0"]).snapshots[0]);
-    assert!(choose(&["data0", "data1"], &named).is_err() && choose(&["forged"], &named).is_err());
+    assert_eq!(snapshot_id(&plan(&["data0"], &named).unwrap().choices["data"]), Some("data0"));
+    assert!(plan(&["data0", "data1"], &named).is_err() && plan(&["forged"], &named).is_err());
 }
 
 #[test]
 fn a_recovery_adopts_all_its_volumes_or_none() {
     let mut w = world();
     let names = ["data", "log"].map(str::to_owned);
+    let sources =
+        names.clone().map(|name| (name, RecoverySource { copy: Some(recovery_source::Copy::Empty(true)) })).into();
     let adopt = |world: &Stepper| {
         let target = world.state.node(NodeId::new("node1")).unwrap();
-        moves::recovery::adopt(&world.state, &names, &target, "recovery", UnixTime::from_ns(world.now))
+        moves::recovery::start(&world.state, &sources, &target, "recovery", UnixTime::from_ns(world.now))
     };
-    names.iter().for_each(|name| add_copy(&mut w, "node1", name));
     change_facts(&mut w, "node0", |facts| _ = facts.volumes.get_or_insert_default().present.remove("data"));
     assert!(matches!(adopt(&w), Err(MoveError::NotLost { volume, .. }) if volume == "log"));
     w.remove_node("node0");

@@ -1,7 +1,7 @@
 //! Measures what a standby copy costs and saves, with a PostgreSQL of 1 GB. Docker Swarm has no such copies.
 
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -68,12 +68,22 @@ fn database(lab: &Lab, row: &mut dyn FnMut(&str, String, &str)) -> Result<()> {
     row("away in a drain, which loses no row", format!("{drained:.1} s"), "2 s");
     skep(lab, "node update --availability active n2")?;
     await_standby(lab, "db")?;
+    let protected = unprotected_seconds(lab, "n2")?.max(unprotected_seconds(lab, "n3")?);
+    row("protected again after a planned move", format!("{protected:.1} s"), "10 s");
     sleep(PERIOD);
     row("away after a power failure", format!("{:.1} s", away(&database, || lab.cut_power("n3"))?), "30 s");
     let lost = database.lost()?;
     let span = lost.first().zip(lost.last()).map_or(0.0, |(first, last)| last.1 - first.1);
     row("rows that this has lost", format!("{span:.1} s"), "5 s");
     Ok(())
+}
+
+/// Moves the volume to its standby. Returns the time from the end of the move until its former primary would take over.
+fn unprotected_seconds(lab: &Lab, standby: &str) -> Result<f64> {
+    skep(lab, &format!("volume move db {standby}"))?;
+    let moved = Instant::now();
+    await_standby(lab, "db")?;
+    Ok(moved.elapsed().as_secs_f64())
 }
 
 /// Transactions per second without a limit.
@@ -113,7 +123,7 @@ fn idle_percent(lab: &Lab) -> Result<[f64; 2]> {
 }
 
 fn await_standby(lab: &Lab, name: &str) -> Result<()> {
-    retry(COPY_DEADLINE, Duration::from_secs(1), "the standby", || {
+    retry(COPY_DEADLINE, Duration::from_millis(250), "the standby", || {
         let listed = api(&lab.socket("n1"), "/swarm/volumes")?;
         let is_ready = |volume: &Value| {
             volume["Name"] == name && volume["Standby"]["Automatic"] == true && volume["Standby"]["Current"] == true

@@ -66,14 +66,14 @@ mod long {
         }
 
         fn back_up(&self, dump: &str) -> Result<()> {
-            self.run(&format!("skep volume backup site_dumps ~/backups --before '{dump}'")).map(drop)
+            self.run(&format!("skep backup create site_dumps -r ~/backups --before '{dump}'")).map(drop)
         }
 
         /// Follows the restore of the README. The dump is removed first, so that it has to come from the backup.
         fn restore(&self, service: &str, load: &str) -> Result<()> {
             self.run(&format!(
                 "skep exec {service} sh -c 'rm /dumps/*'; skep service scale {service}=0
-                 skep volume restore site_dumps ~/backups --force; skep service scale {service}=1
+                 skep backup restore site_dumps -r ~/backups --force; skep service scale {service}=1
                  skep exec {service} {load}"
             ))?;
             Ok(())
@@ -120,9 +120,9 @@ mod long {
             r#"for name in db_password secret_key; do openssl rand -hex 32 | skep secret create staging_$name -; done
                skep stack deploy staging
                echo RESTIC_PASSWORD=sesame | skep secret create backup -
-               unset RESTIC_PASSWORD; skep swarm backups enable ~/backups --secret backup
+               unset RESTIC_PASSWORD; skep backup enable -r ~/backups --secret backup
                skep service scale staging_web=0 staging_worker=0 staging_db=0
-               skep volume restore staging_db --from site_db --force
+               skep backup restore staging_db --from site_db --force
                skep service scale staging_db=1
                skep exec staging_db sh -c 'echo "alter user shop password '\''$(cat /run/secrets/db_password)'\''" | psql -U shop'
                skep stack deploy staging

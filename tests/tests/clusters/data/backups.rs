@@ -41,8 +41,9 @@ fn volumes_are_backed_up_and_restored() -> Result<()> {
 
     // A manager has the volume of another node backed up.
     let secret = ["--node", "n2", "--password-file", &password];
-    let back_up =
-        |flags: &[&str]| cluster.skep("n1", &[&["volume", "backup", "data", &target], &secret[..], flags].concat());
+    let back_up = |flags: &[&str]| {
+        cluster.skep("n1", &[&["backup", "create", "data", "-r", &target], &secret[..], flags].concat())
+    };
     let before = "echo all rows > /data/dump";
     let first = back_up(&["--before", before, "--after", "rm /data/dump; echo 1 > /data/runs"])?;
     ensure!(first.starts_with("Snapshot ") && !data.join("dump").exists(), "{first}");
@@ -51,7 +52,7 @@ fn volumes_are_backed_up_and_restored() -> Result<()> {
     assert_eq!(fs::read_to_string(data.join("runs"))?, "2\n", "the command after the backup did not run");
 
     let restore = |volume: &str, flags: &[&str]| {
-        cluster.skep("n1", &[&["volume", "restore", volume, &target], &secret[..], flags].concat())
+        cluster.skep("n1", &[&["backup", "restore", volume, "-r", &target], &secret[..], flags].concat())
     };
     cluster.skep("n2", &["volume", "create", "--opt", "type=tmpfs", "--opt", "device=tmpfs", "memory"])?;
     let error = restore("memory", &["--from", "data"]).unwrap_err();
@@ -73,9 +74,9 @@ fn volumes_are_backed_up_and_restored() -> Result<()> {
     ensure!(data.join("dump").exists() && !data.join("runs").exists(), "the content was not replaced");
 
     let schedule = ["--schedule", "* * * * * *", "--keep", "2", "--env-file", &env];
-    cluster.skep("n2", &[&["volume", "backup", "data", &target], &schedule[..]].concat())?;
+    cluster.skep("n2", &[&["backup", "enable", "data", "-r", &target], &schedule[..]].concat())?;
     let snapshots = || -> Result<Vec<String>> {
-        let list = cluster.skep("n2", &["volume", "backups", "data"])?;
+        let list = cluster.skep("n2", &["backup", "ls", "data"])?;
         Ok(list.lines().skip(1).map(str::to_owned).collect())
     };
     let made = snapshots()?;
@@ -93,7 +94,28 @@ fn volumes_are_backed_up_and_restored() -> Result<()> {
         ensure!(history.contains("earlier backups is gone"), "{history}");
         Ok(())
     })?;
-    cluster.skep("n1", &["volume", "backup", "--no-schedule", "--node", "n2", "data"])?;
+    cluster.skep("n1", &["backup", "disable", "--node", "n2", "data"])?;
+    cluster.down()
+}
+
+#[test]
+fn a_node_without_a_swarm_follows_its_schedules() -> Result<()> {
+    let cluster = Cluster::up("backup-alone", 1, 1)?;
+    let skep = |line: &str| cluster.skep("n1", &line.split(' ').collect::<Vec<_>>());
+    let temp = tempfile::tempdir()?;
+    let path = |name: &str| temp.path().join(name).display().to_string();
+    let (target, env) = (path("repository"), path("backup.env"));
+    fs::write(&env, "RESTIC_PASSWORD=password\n")?;
+    skep("swarm leave --force")?;
+    skep("volume create data")?;
+    cluster
+        .skep("n1", &["backup", "enable", "data", "-r", &target, "--env-file", &env, "--schedule", "* * * * * *"])?;
+    eventually("two scheduled backups", || {
+        let list = skep("backup ls data")?;
+        ensure!(list.lines().skip(1).count() >= 3, "{list}");
+        Ok(())
+    })?;
+    skep("backup disable data")?;
     cluster.down()
 }
 
@@ -115,9 +137,10 @@ fn a_schedule_follows_its_volume_if_a_manager_has_seen_it() -> Result<()> {
     skep("n1", "service create --name db --constraint node.role==worker --mount source=data,target=/data whoami")?;
     let first = cluster.wait_for_tasks("n1", "db", 1)?.into_values().next().unwrap_or_default();
     let second = if first == "n2" { "n3" } else { "n2" };
-    let schedule = ["volume", "backup", "data", &target, "--env-file", &env, "--schedule", "0 3 * * *"];
+    let schedule = ["backup", "enable", "data", "-r", &target, "--env-file", &env, "--schedule", "0 3 * * *"];
 
-    cluster.skep("n1", &[&schedule[..], &["--keep", "2", "--node", &first]].concat())?;
+    // The manager knows the node of the volume.
+    cluster.skep("n1", &[&schedule[..], &["--keep", "2"]].concat())?;
     skep("n1", &format!("volume move data {second}"))?;
     ensure!(!labels_on(second, "keep:2")?.contains("suspended"));
 
@@ -135,6 +158,31 @@ fn a_schedule_follows_its_volume_if_a_manager_has_seen_it() -> Result<()> {
 }
 
 #[test]
+fn the_restore_of_a_lost_volume_recovers_it() -> Result<()> {
+    let cluster = Cluster::up("backup-lost", 3, 1)?;
+    let skep = |line: &str| cluster.skep("n1", &line.split(' ').collect::<Vec<_>>());
+    let temp = tempfile::tempdir()?;
+    let path = |name: &str| temp.path().join(name).display().to_string();
+    let (target, env) = (path("repository"), path("backup.env"));
+    fs::write(&env, "RESTIC_PASSWORD=password\n")?;
+    skep("service create --name db --constraint node.role==worker --mount source=data,target=/data whoami")?;
+    let first = cluster.wait_for_tasks("n1", "db", 1)?.into_values().next().unwrap_or_default();
+    let second = if first == "n2" { "n3" } else { "n2" };
+    fs::write(content(&cluster, &first, "data")?.join("table"), "rows")?;
+    skep(&format!("backup enable data --repository {target} --env-file {env}"))?;
+    eventually("the managers know of the backup", || {
+        let list = skep("volume ls --all")?;
+        ensure!(list.contains(" ago"), "{list}");
+        Ok(())
+    })?;
+
+    cluster.lab.kill(&first)?;
+    eventually("the recovery", || skep("backup restore data --force"))?;
+    assert_eq!(fs::read_to_string(content(&cluster, second, "data")?.join("table"))?, "rows");
+    cluster.down()
+}
+
+#[test]
 fn an_abandoned_command_is_killed_before_the_command_after_it() -> Result<()> {
     let cluster = Cluster::up("backup-stop", 1, 1)?;
     cluster.load_shell("n1")?;
@@ -147,7 +195,7 @@ fn an_abandoned_command_is_killed_before_the_command_after_it() -> Result<()> {
     let data = content(&cluster, "n1", "data")?;
     // A zombie has no command line.
     let after = "cat /proc/[0-9]*/cmdline > /data/list; mv /data/list /data/processes";
-    let backup = ["volume", "backup", "data", &target, "--env-file", &env, "--after", after];
+    let backup = ["backup", "create", "data", "-r", &target, "--env-file", &env, "--after", after];
     let command = "sleep 4321 & touch /data/started; while :; do echo chatty; sleep 1; done";
 
     for flag in ["--before", "--dump"] {
@@ -175,7 +223,7 @@ fn a_killed_daemon_and_a_pipe_leave_nothing_behind() -> Result<()> {
     let run = "run --detach --name db --restart always --volume data:/data busybox sleep 1000";
     cluster.skep("n1", &run.split(' ').collect::<Vec<_>>())?;
     let data = content(&cluster, "n1", "data")?;
-    let backup = ["volume", "backup", "data", &target, "--env-file", &env];
+    let backup = ["backup", "create", "data", "-r", &target, "--env-file", &env];
 
     // The second time, the whole node stops, and the command has to wait for its container.
     for is_reboot in [false, true] {
@@ -197,7 +245,7 @@ fn a_killed_daemon_and_a_pipe_leave_nothing_behind() -> Result<()> {
     let pipe = format!("{target}/locks/{}", "0".repeat(64));
     ensure!(Command::new("mkfifo").arg(&pipe).status()?.success(), "no pipe was created");
     cluster.skep("n1", &[&backup[..], &["--keep", "1"]].concat())?;
-    let error = cluster.skep("n1", &["volume", "backup", "data", &target, "--env-file", &pipe]).unwrap_err();
+    let error = cluster.skep("n1", &["backup", "create", "data", "-r", &target, "--env-file", &pipe]).unwrap_err();
     ensure!(format!("{error:#}").contains("not a regular file"), "{error:#}");
     cluster.down()
 }

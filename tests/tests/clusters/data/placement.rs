@@ -61,7 +61,7 @@ fn data_is_never_split_or_left_behind() -> Result<()> {
     deploy("node.role==worker", &nightly)?;
     shows("exec site_app ls /html", "page")?;
     shows(&schedule("n3"), "0 3 * * *")?;
-    skep("volume backup site_html --node n3")?;
+    skep("backup create site_html")?;
 
     // No container has the volume, but the services need it.
     scale(0)?;
@@ -76,15 +76,16 @@ fn data_is_never_split_or_left_behind() -> Result<()> {
     scale(1)?;
     shows("service ps --no-trunc site_app", "volume site_html is missing")?;
     shows("volume ls --all", "site_html n3 missing")?;
-    let restored = skep(&format!("volume restore site_html {target} --env-file {env} --node n2"))?;
+    let restored = skep(&format!("backup restore site_html -r {target} --env-file {env} --node n2"))?;
     ensure!(restored.contains(" copied from "), "no service sees this data yet: {restored}");
     skep("volume move --adopt site_html n2")?;
     shows("exec site_cron ls /html", "page")?;
     shows(&schedule("n2"), "0 3 * * *")?;
-    for command in ["backup", "inspect"] {
-        ensure!(refused(&format!("volume {command} site_html"))?.contains("n2"), "{command} does not name the node");
-    }
-    ensure!(refused(&format!("volume restore site_html {target} --env-file {env}"))?.contains("--node n2"));
+    shows("volume inspect site_html", "n2")?;
+    // Both reach the volume's new node.
+    let refusal = refused("backup restore site_html --force")?;
+    ensure!(refusal.contains("is in use"), "{refusal}");
+    skep("backup create site_html")?;
 
     // The user ends the volume on its node.
     skep("stack rm site")?;

@@ -29,11 +29,11 @@ fn finished_commands_survive_a_power_failure() -> Result<()> {
     // The commands before the power failure, those after it, and their output.
     for (before, after, expected) in [
         (
-            format!("{}; skep volume backup data $DISK/repository", write("saved")),
-            "skep volume backups data $DISK/repository | wc -l",
+            format!("{}; skep backup create data -r $DISK/repository", write("saved")),
+            "skep backup ls data -r $DISK/repository | wc -l",
             "2",
         ),
-        (format!("{}; skep volume restore --force data $DISK/repository", write("changed")), read, "saved"),
+        (format!("{}; skep backup restore --force data -r $DISK/repository", write("changed")), read, "saved"),
         (
             "skep create --name box -v data:/data busybox true; echo copied > $CONTEXT/file; skep cp $CONTEXT/file box:/data".into(),
             read,

@@ -91,30 +91,30 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
     )?;
     site.refuses(
         "n1",
-        "skep swarm backups enable $PWD/all --secret backup --keep 1 --schedule '0 0 29 2 *'",
+        "skep backup enable -r $PWD/all --secret backup --keep 1 --schedule '0 0 29 2 *'",
         "exit code 1: cat",
     )?;
     site.prints("n1", "skep status --all || true", "backup of volume data failed")?;
     fs::write(site.file("n2", "data/rows")?, "first")?;
-    site.prints("n1", "skep swarm backups now", "volume data: backed up")?;
+    site.prints("n1", "skep backup create", "volume data: backed up")?;
     site.refuses("n1", "skep secret rm backup", "in use by the backups")?;
     site.refuses("n1", "skep volume recover --yes data", "is not lost")?;
     ensure!(!site.directory.path().join("all/volumes/cache").exists());
     // So the node of the volume has not got the password of the swarm's state.
-    site.refuses("n2", "skep volume backups data $PWD/all/volumes/data --env-file $PWD/env", "password")?;
-    let given = "RESTIC_PASSWORD=sesame skep volume";
-    site.refuses("n1", &format!("{given} backup --node n2 data $PWD/all"), "has the backups of a swarm")?;
-    site.refuses("n1", &format!("{given} backups --node n2 data $PWD/other"), "must not get the password")?;
-    let made = site.run("n1", "skep volume backup --node n2 data")?;
+    site.refuses("n2", "skep backup ls data -r $PWD/all/volumes/data --env-file $PWD/env", "password")?;
+    let given = "RESTIC_PASSWORD=sesame skep";
+    site.refuses("n1", &format!("{given} backup create data -r $PWD/all"), "has the backups of a swarm")?;
+    site.refuses("n1", &format!("{given} backup ls data -r $PWD/other"), "must not get the password")?;
+    let made = site.run("n1", "skep backup create --node n2 data")?;
     let snapshot = made.split_whitespace().nth(1).context("no snapshot")?;
 
     site.lose("n2")?;
-    site.prints("n1", "skep volume backups data", "n2")?;
+    site.prints("n1", "skep backup ls data", "n2")?;
     site.refuses("n1", "skep volume recover data", "Its content is from ")?;
-    let mirrored = format!("cp -r all mirror; {given} recover --dry-run --repository $PWD/mirror data");
+    let mirrored = format!("cp -r all mirror; {given} volume recover --dry-run --repository $PWD/mirror data");
     site.prints("n1", &mirrored, "mirror/volumes/data.")?;
     // As after a recovery whose client was lost before the adoption.
-    site.prints("n1", "skep volume restore --node n1 data", snapshot)?;
+    site.prints("n1", "skep backup restore --node n1 data", snapshot)?;
     eventually("the report", || site.prints("n1", "skep volume recover --dry-run data", "kept as data-former-"))?;
     site.prints("n1", "skep volume recover --dry-run data", &format!("with snapshot {snapshot}"))?;
     site.prints("n1", "skep volume recover --yes data", "service db uses it there")?;
@@ -132,7 +132,7 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
         })?;
         eventually("the task", || site.run("n1", "skep exec db true"))?;
     }
-    site.run("n1", "skep swarm backups now")?;
+    site.run("n1", "skep backup create")?;
     assert_eq!(
         fs::read_dir(site.directory.path().join("all/volumes/data/snapshots"))?.count(),
         3,
@@ -151,13 +151,13 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
         let [data, cache]: [Result<std::path::PathBuf>; 2] = [subvolume("n3", "data"), subvolume("n3", "cache")];
         ensure!(data?.parent() == cache?.parent() && !site.run("n3", "skep volume ls --all")?.contains("retained"));
     }
-    site.refuses("n3", "skep swarm backups now", "not enabled")?;
+    site.refuses("n3", "skep backup create", "not enabled")?;
 
     site.run(
         "n3",
         &format!("skep swarm leave --force; skep swarm init --advertise-addr {address}; skep secret create backup env"),
     )?;
-    site.refuses("n3", "skep swarm backups enable $PWD/moved --secret backup", "another swarm")?;
+    site.refuses("n3", "skep backup enable -r $PWD/moved --secret backup", "another swarm")?;
     site.cluster.down()
 }
 
@@ -166,22 +166,23 @@ fn a_recovery_takes_the_newer_of_a_retained_copy_and_a_backup() -> Result<()> {
     let site = Site::up("recover-kept", 3)?;
     site.start_db("--mount source=data,target=/data")?;
     fs::write(site.file("n2", "data/rows")?, "backed up")?;
-    let backup = "skep volume backup --node n2 data $PWD/own --env-file $PWD/env";
+    let backup = "skep backup create --node n2 data -r $PWD/own --env-file $PWD/env";
     site.refuses("n1", &format!("{backup} --dump true"), "has written nothing")?;
     site.refuses("n1", &format!("{backup} --archive 'tar -c -C / data'"), "none of the names")?;
     site.refuses("n1", &format!("{backup} --archive 'tar -c -C /data .; exit 3'"), "exit code 3")?;
-    site.run("n1", &format!("{backup} --archive 'echo noise >&2; tar -c -C /data .' --schedule '0 0 29 2 *'"))?;
+    let enable = backup.replace("create", "enable");
+    site.run("n1", &format!("{enable} --archive 'echo noise >&2; tar -c -C /data .' --schedule '0 0 29 2 *'"))?;
     fs::write(site.file("n2", "data/rows")?, "kept")?;
     site.run("n1", "skep volume move data n3")?;
     eventually("the last backup on the next node", || site.prints("n3", "skep volume ls", " ago"))?;
     eventually("the retained copy", || site.prints("n1", "skep volume ls --all", "retained"))?;
 
     site.lose("n3")?;
-    site.prints("n1", "skep volume backups data", "n2")?;
-    site.run("n1", "skep volume restore --node n1 data")?;
+    site.prints("n1", "skep backup ls data", "n2")?;
+    site.run("n1", "skep backup restore --node n1 data")?;
     assert_eq!(fs::read_to_string(site.file("n1", "data/rows")?)?, "backed up");
     site.refuses("n1", "skep volume recover --yes --to n1 data", "newest copy of volume data is on node n2")?;
-    site.prints("n1", IN_THE_DASHBOARD, "The volume is on n2")?;
+    site.prints("n1", IN_THE_DASHBOARD, "The recovery on n2 has begun")?;
     eventually("the service", || site.prints("n1", "skep exec db cat /data/rows", "kept"))?;
     site.cluster.down()
 }
@@ -234,6 +235,65 @@ services:
 
     #[test]
     #[ignore = "long: make test-full"]
+    fn a_second_failure_continues_with_the_copy_of_the_first_primary() -> Result<()> {
+        if !skep_tests::has_btrfs()? {
+            return Ok(());
+        }
+        let site = Site::up("recover-former", 3)?;
+        site.run("n1", "skep node update --availability pause n1")?;
+        site.start_db("--mount source=data,target=/data,volume-label=skep.volume.standby=manual")?;
+        site.run("n1", "skep exec db sh -c 'echo 21 > /data/rows'; skep backup enable -r $PWD/all --secret backup")?;
+        site.run("n1", "skep exec db sh -c 'echo 95 > /data/rows; sync'")?;
+        let copies = "skep volume inspect --format '{{range .Copies}}{{.Role}}:{{.Location}} {{end}}' data";
+        eventually("the standby", || site.prints("n1", copies, "primary:n2 standby:n3 backup:"))?;
+        site.lose("n2")?;
+        site.prints("n1", "skep volume recover --yes data", "with the standby copy")?;
+
+        // A drained node does not become the standby.
+        site.run("n1", "skep node update --availability drain n2")?;
+        site.cluster.lab.restart("n2")?;
+        eventually("the renamed copy", || site.prints("n1", "skep volume ls --all", "n2/data-former-"))?;
+        site.prints("n1", copies, "primary:n3 retained:n2 backup:")?;
+        site.lose("n3")?;
+        site.run("n1", "skep node update --availability active n2")?;
+        site.prints("n1", "skep volume recover --yes data", "on node n2 with its earlier copy data-former-")?;
+        site.prints("n1", "skep exec db cat /data/rows", "95")?;
+        site.cluster.down()
+    }
+
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn a_restore_brings_back_base_images_and_each_kind_of_volume() -> Result<()> {
+        let site = Site::up("recover-kinds", 3)?;
+        site.run("n3", "skep swarm leave")?;
+        let create = "skep service create --constraint node.hostname!=n1 --update-monitor 1s --stop-signal KILL";
+        let options = "volume-opt=type=none,volume-opt=o=bind,volume-opt=device=$PWD/disk";
+        let script = format!(
+            "mkdir disk base; printf 'FROM busybox\\nRUN touch /base' > base/Dockerfile; skep build -q -t base base
+            {create} --name agent --mode global --mount source=spool,target=/data busybox sleep 10000
+            {create} --name cache --replicas 2 --mount source=own,target=/data busybox sleep 10000
+            {create} --name db --mount source=data,target=/data,{options} busybox sleep 10000
+            for name in agent cache db; do skep exec $name sh -c \"echo of-$name > /data/rows\"; done"
+        );
+        site.run("n1", &script)?;
+        eventually("the backup of all volumes", || {
+            site.prints("n1", "skep backup enable -r $PWD/all --secret backup | grep -c 'volume .*backed up'", "4")
+        })?;
+        ["n1", "n2"].into_iter().try_for_each(|node| site.cluster.lab.kill(node))?;
+
+        let address = site.cluster.lab.address("n3")?;
+        let restore = format!("RESTIC_PASSWORD=sesame skep swarm restore --yes --advertise-addr {address} $PWD/all");
+        site.prints("n3", &format!("rm -r disk; {restore}"), "The services run")?;
+        for name in ["agent", "cache", "db"] {
+            eventually(name, || site.prints("n3", &format!("skep exec {name} cat /data/rows"), &format!("of-{name}")))?;
+        }
+        site.prints("n3", "cat disk/rows", "of-db")?;
+        site.run("n3", "printf 'FROM base\\nRUN ls /base' > base/Dockerfile; skep build -q base")?;
+        site.cluster.down()
+    }
+
+    #[test]
+    #[ignore = "long: make test-full"]
     fn the_recipes_of_the_guide_bring_back_databases_that_were_being_written() -> Result<()> {
         let [Some(_), Some(_), Some(sqlite)] = ["postgresql", "mariadb", "sqlite"].map(client) else { return Ok(()) };
         let (site, sqlite, tests) = (Site::up("recipes", 2)?, sqlite.display(), env!("CARGO_MANIFEST_DIR"));
@@ -269,7 +329,7 @@ services:
         }
         shell("mariadb", "touch /var/lib/mysql/.my-healthcheck.cnf")?;
         shell("sqlite", "chown 7:8 /data/app.db && chmod 640 /data/app.db")?;
-        site.run("n1", "skep swarm backups enable $PWD/all --secret backup")?;
+        site.run("n1", "skep backup enable -r $PWD/all --secret backup")?;
         site.lose("n2")?;
         for [name, sql, check, verdict, load] in DATABASES {
             site.run("n1", &format!("skep volume recover --yes db_{name}"))?;
@@ -296,7 +356,7 @@ services:
         );
         site.run("n5", &serve)?;
         site.run("n1", "skep secret create bucket env")?;
-        eventually("the bucket", || site.run("n1", "skep swarm backups enable s3://bucket/a --secret bucket"))?;
+        eventually("the bucket", || site.run("n1", "skep backup enable -r s3://bucket/a --secret bucket"))?;
         site.run(
             "n1",
             "printf 'FROM busybox\\nRUN echo built > /origin' | skep build -q -t app -
@@ -307,7 +367,7 @@ services:
         )?;
         let leader = site.cluster.leader("n1")?;
         let other = if leader == "n1" { "n2" } else { "n1" };
-        let mut round = site.cluster.lab.exec(other, "skep")?.args(["swarm", "backups", "now"]).spawn()?;
+        let mut round = site.cluster.lab.exec(other, "skep")?.args(["backup", "create"]).spawn()?;
         eventually("the backup", || Ok(fs::metadata(site.file("n4", "data/begun")?)?))?;
         site.cluster.lab.kill(&leader)?;
         fs::write(site.file("n4", "data/rows")?, "rows")?;
@@ -319,7 +379,7 @@ services:
             .try_for_each(|node| site.cluster.lab.kill(node))?;
         site.run("n5", &format!("set -a; . ./env; skep swarm restore --yes --advertise-addr {address} s3://bucket/a"))?;
         site.prints("n5", "skep exec db cat /data/rows /origin /run/secrets/backup", "rowsbuilt\nRESTIC")?;
-        site.prints("n5", "skep swarm backups enable", "volume data: backed up")?;
+        site.prints("n5", "skep backup enable", "volume data: backed up")?;
         site.cluster.down()
     }
 
@@ -329,7 +389,7 @@ services:
         let Some(restic) = client("restic") else { return Ok(()) };
         let site = Site::up("scheduled", 2)?;
         site.start_db("--mount source=data,target=/data")?;
-        site.run("n1", "skep swarm backups enable $PWD/all --secret backup --schedule '*/20 * * * * *'")?;
+        site.run("n1", "skep backup enable -r $PWD/all --secret backup --schedule '*/20 * * * * *'")?;
         fs::write(site.file("n2", "data/rows")?, "later")?;
         let derive = GUIDE.lines().find(|line| line.contains("pbkdf2")).context("no password in the guide")?;
         let restic = format!("$(find {} -type f -name restic -perm -u+x) --no-cache", restic.display());

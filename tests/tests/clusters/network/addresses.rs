@@ -232,13 +232,7 @@ fn a_former_manager_that_returns_with_another_address_joins_the_restored_swarm()
     wait_for(&cluster, "n1", "node inspect --format {{.Status.Addr}} n1", &addresses[0])?;
     std::fs::write(dir.path().join("password"), "open sesame")?;
     let files = format!("{0}/backup --password-file {0}/password", dir.path().display());
-    skep(&cluster, "n1", &format!("swarm backup {files}"))?;
-    // A link is followed, and a special file is not replaced.
-    std::os::unix::fs::symlink("backup", dir.path().join("link"))?;
-    drop(std::os::unix::net::UnixListener::bind(dir.path().join("socket"))?);
-    skep(&cluster, "n1", &format!("swarm backup {}", files.replace("/backup", "/link")))?;
-    ensure!(dir.path().join("link").is_symlink());
-    ensure!(skep(&cluster, "n1", &format!("swarm backup {}", files.replace("/backup", "/socket"))).is_err());
+    skep(&cluster, "n1", &format!("backup create --repository {files}"))?;
     cluster.lab.kill("n1")?;
     skep(&cluster, "n3", &format!("swarm restore {files} --advertise-addr {}", addresses[2]))?;
     wait_for(&cluster, "n2", "info --format {{.Swarm.RemoteManagers}}", &addresses[2])?;

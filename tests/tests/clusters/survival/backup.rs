@@ -1,4 +1,4 @@
-//! `swarm backup`, and `swarm restore` after the loss of all managers.
+//! A backup of the state, and `swarm restore` after the loss of all managers.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ fn a_swarm_is_restored_on_a_new_machine_and_its_workers_come_back() -> Result<()
     let cluster = Cluster::up("backup", 3, 1)?;
     let dir = tempfile::tempdir()?;
     let path = |name: &str| dir.path().join(name).to_string_lossy().into_owned();
-    let (file, password, other) = (path("swarm.backup"), path("password"), path("other"));
+    let (repository, password, other) = (path("repository"), path("password"), path("other"));
     std::fs::write(&password, "open sesame\n")?;
     std::fs::write(&other, "another one\n")?;
     // This machine gets another address than the lost manager has.
@@ -27,13 +27,18 @@ fn a_swarm_is_restored_on_a_new_machine_and_its_workers_come_back() -> Result<()
     let container = process(&cluster).context("no container on n2")?;
 
     let with = ["--password-file", password.as_str()];
-    cluster.skep("n1", &[&["swarm", "backup", &file], &with[..]].concat())?;
-    let shown = cluster.skep("n3", &[&["swarm", "backup", "--check", &file], &with[..]].concat())?;
-    ensure!(shown.contains("Services: web") && shown.contains("Secrets:  password"), "{shown}");
-    let restore = ["swarm", "restore", file.as_str()];
+    let made = cluster.skep("n1", &[&["backup", "create", "-r", &repository], &with[..]].concat())?;
+    let listed = ["backup", "ls", "-r", &repository, "--format", "{{.Snapshot}}"];
+    let listed = cluster.skep("n3", &[&listed[..], &with[..]].concat())?;
+    ensure!(listed.trim().len() == 8 && made.contains(listed.trim()), "{made}\n{listed}");
+    let old_file = path("swarm.backup");
+    std::fs::write(&old_file, "age-encryption.org/v1\n")?;
+    let refused = cluster.skep("n3", &["swarm", "restore", &old_file]).expect_err("an encrypted file");
+    ensure!(format!("{refused:#}").contains("age --decrypt"), "{refused:#}");
+    let restore = ["swarm", "restore", repository.as_str()];
     let refusals = [
         ("n2", password.as_str(), "already part of a swarm"),
-        ("n3", other.as_str(), "the password is wrong"),
+        ("n3", other.as_str(), "password"),
         ("n3", password.as_str(), "still runs"),
     ];
     for (node, password, expected) in refusals {
@@ -81,12 +86,12 @@ fn a_restore_keeps_volumes_admits_no_removed_node_and_leaves_one_writable_swarm(
     let cluster = Cluster::up("restore", 3, 1)?;
     let dir = tempfile::tempdir()?;
     let path = |name: &str| dir.path().join(name).to_string_lossy().into_owned();
-    let (file, password) = (path("swarm.backup"), path("password"));
+    let (repository, password) = (path("repository"), path("password"));
     std::fs::write(&password, "open sesame\n")?;
-    let backup = || cluster.skep("n1", &["swarm", "backup", &file, "--password-file", &password]);
+    let backup = || cluster.skep("n1", &["backup", "create", "-r", &repository, "--password-file", &password]);
     let restore = |node: &str, more: &[&str]| -> Result<(bool, String)> {
         let address = cluster.lab.address(node)?;
-        let args = ["swarm", "restore", &file, "--password-file", &password, "--advertise-addr", &address];
+        let args = ["swarm", "restore", &repository, "--password-file", &password, "--advertise-addr", &address];
         let output = cluster.lab.exec(node, "skep")?.args(args).args(more).output()?;
         Ok((output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned()))
     };

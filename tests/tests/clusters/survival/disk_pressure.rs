@@ -149,7 +149,7 @@ fn a_backup_that_does_not_fit_stops_at_the_reserve_and_frees_its_space() -> Resu
     let settings = tempfile::NamedTempFile::new()?;
     fs::write(&settings, "RESTIC_PASSWORD=password\n")?;
     let target = node.0.lab.data_dir("n1").join("repository");
-    let line = format!("volume backup bank_data {} --env-file {}", target.display(), settings.path().display());
+    let line = format!("backup create bank_data -r {} --env-file {}", target.display(), settings.path().display());
     for arguments in [&[][..], &["--dump", "cat /data/table"]] {
         let result = node.0.skep("n1", &line.split(' ').chain(arguments.iter().copied()).collect::<Vec<_>>());
         let error = format!("{:#}", result.err().context("the backup has succeeded")?);

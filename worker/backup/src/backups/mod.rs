@@ -2,7 +2,7 @@
 
 mod restore;
 mod run;
-mod schedule;
+mod scheduled;
 mod swarm;
 
 use std::collections::BTreeMap;
@@ -16,17 +16,18 @@ use parking_lot::Mutex;
 use skep_common::labels::BackupPlan;
 use skep_engine::{Engine, Error, LastBackup, Result};
 use skep_proto::time::UnixTime;
+use skep_proto::v1::OwnBackup;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use crate::history::{Histories, History};
+use crate::history::{Histories, History, Run};
 use crate::machine::Machine;
 use crate::plan::parse_env;
 use crate::repository::{BackupProgress, Context, Location, Repository, Snapshot, read_file};
 
-pub use restore::{Choice, ExistingContent, Restored};
+pub use restore::{Choice, Restored};
 pub use swarm::{SwarmContent, SwarmTarget};
 
 /// Maximum time that the daemon's stop waits for backups.
@@ -104,7 +105,7 @@ impl Inner {
 }
 
 impl Backups {
-    /// Reads the results of earlier backups from a directory. [`Backups::follow_schedules`] starts the next ones.
+    /// Reads the results of earlier backups from a directory. [`Backups::monitor`] has to run afterwards.
     ///
     /// # Errors
     /// The directory can't be created or read.
@@ -125,16 +126,22 @@ impl Backups {
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         }));
-        this.0.engine.volumes().list().iter().for_each(|volume| this.publish(&volume.name));
+        this.0.engine.volumes().list().iter().for_each(|volume| this.publish(&volume.name, None));
         Ok(this)
     }
 
-    /// Passes the results of a volume's backups on, for the node's reports.
-    fn publish(&self, volume: &str) {
-        let Some(History { last_good, runs, .. }) = self.history(volume) else { return };
-        let good = last_good.map(|run| UnixTime::from_ns(run.started_ns));
-        let has_failed = runs.last().is_some_and(|run| run.snapshot.is_empty());
-        self.0.engine.volumes().set_last_backup(volume, LastBackup { good, has_failed });
+    /// Passes the results of a volume's backups on, for the node's reports. `running_ns`: the start of a backup that
+    /// has no result yet.
+    fn publish(&self, volume: &str, running_ns: Option<i64>) {
+        let history = self.history(volume).unwrap_or_default();
+        let attempt = running_ns.or(history.last_attempt_ns()).map(UnixTime::from_ns);
+        let has_failed = history.runs.last().is_some_and(|run| run.snapshot.is_empty());
+        let good = history.last_good.map(|Run { target, started_ns, data_version, .. }| OwnBackup {
+            target,
+            started_ns,
+            version: data_version,
+        });
+        self.0.engine.volumes().set_last_backup(volume, LastBackup { good, attempt, has_failed });
     }
 
     /// The results of the last backups of a volume. `None`: there were none.
@@ -160,6 +167,11 @@ impl Backups {
         let mut found = spawn_blocking(list).await?.map_err(|error| failed(&error))?;
         found.retain(|snapshot| snapshot.is_of(volume));
         Ok(found)
+    }
+
+    /// When the last backup of a volume that has a result began, in Unix nanoseconds. 0: there was none.
+    pub fn last_attempt_ns(&self, volume: &str) -> i64 {
+        self.history(volume).and_then(|history| history.last_attempt_ns()).unwrap_or(0)
     }
 
     /// Cancels all work. Waits a moment for the commands that follow a backup.

@@ -18,12 +18,24 @@ use crate::{command, output};
 /// Why a backup is made. `save`: see [`Backups::back_up`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Occasion {
-    Schedule,
+    /// See [`Run::scheduled_ns`].
+    Schedule {
+        scheduled_ns: i64,
+    },
     Request {
         save: bool,
     },
     /// The managers ask for it, and keep its result. The history belongs to the volume's own plan.
     Swarm,
+}
+
+impl Occasion {
+    fn scheduled_ns(self) -> Option<i64> {
+        match self {
+            Self::Schedule { scheduled_ns } => Some(scheduled_ns),
+            Self::Request { .. } | Self::Swarm => None,
+        }
+    }
 }
 
 /// The repository for a backup.
@@ -82,7 +94,10 @@ impl Backups {
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;
             let started_ns = now_ns();
-            let to = BackupTarget { location, create, is_scheduled: occasion == Occasion::Schedule };
+            if occasion != Occasion::Swarm {
+                this.publish(volume, Some(occasion.scheduled_ns().unwrap_or(started_ns)));
+            }
+            let to = BackupTarget { location, create, is_scheduled: occasion.scheduled_ns().is_some() };
             let result = this.run_with_commands(volume, &plan, to, context).await;
             let run = this.note(volume, &plan.target, started_ns, occasion, result).await?;
             if save {
@@ -103,7 +118,8 @@ impl Backups {
         let started_ns = now_ns();
         if let Err(error) = self.run_after(volume, &container, &pending.command).await {
             let error = Error::Failed(format!("the backup was interrupted; {error}"));
-            drop(self.note(volume, &pending.target, started_ns, Occasion::Schedule, Err(error)).await);
+            let occasion = Occasion::Schedule { scheduled_ns: 0 };
+            drop(self.note(volume, &pending.target, started_ns, occasion, Err(error)).await);
         }
     }
 
@@ -135,8 +151,8 @@ impl Backups {
         result: Result<Run>,
     ) -> Result<Run> {
         let run = result.unwrap_or_else(|error| Run { error: error.to_string(), ..Run::default() });
-        let on_request = occasion != Occasion::Schedule;
-        let run = Run { started_ns, ended_ns: now_ns(), target: target.to_owned(), on_request, ..run };
+        let (on_request, scheduled_ns) = (occasion.scheduled_ns().is_none(), occasion.scheduled_ns().unwrap_or(0));
+        let run = Run { started_ns, ended_ns: now_ns(), target: target.to_owned(), on_request, scheduled_ns, ..run };
         let Run { snapshot, size, added, error, .. } = &run;
         match (snapshot.is_empty(), error.is_empty()) {
             (true, _) => tracing::error!(volume, error, "the backup of the volume failed"),
@@ -149,7 +165,7 @@ impl Backups {
             if let Err(error) = self.change_history(volume, |history| history.add(run)).await {
                 tracing::warn!(volume, %error, "the result of the backup is not stored");
             }
-            self.publish(volume);
+            self.publish(volume, None);
         }
         self.0.changed.notify_one();
         if run.snapshot.is_empty() { Err(Error::Failed(run.error)) } else { Ok(run) }
@@ -208,7 +224,7 @@ impl Backups {
         };
         let repository = spawn_blocking(clean_up).await?;
         let (snapshot, Summary { size, added, .. }) = made?;
-        let (id, name) = (snapshot.id(), volume.to_owned());
+        let (id, data_version, name) = (snapshot.id(), snapshot.data_version, volume.to_owned());
         if let Some(keep) = plan.keep {
             let created_ns = self.0.engine.volumes().find(volume)?.created_ns;
             let created = rustic_core::jiff::Timestamp::from_nanosecond(created_ns.into()).unwrap_or_default();
@@ -216,7 +232,7 @@ impl Backups {
             let removed = removed.unwrap_or_else(|error| Err(error.into()));
             errors.extend(removed.err().map(|error| format!("old snapshots can't be removed: {error}")));
         }
-        Ok(Run { snapshot: id, size, added, ..Run::default() })
+        Ok(Run { snapshot: id, size, added, data_version, ..Run::default() })
     }
 
     async fn read_volume(
@@ -244,7 +260,7 @@ impl Backups {
                 let message = format!("the repository of its earlier backups is gone from {}", location.target);
                 std::io::Error::other(Hinted::new(
                     message,
-                    "mount its disk, or give --schedule again to begin a new one",
+                    "mount its disk, or run \"skep backup enable\" for the volume again to begin a new one",
                 ))
             })?;
             (repository.volume_created, repository.data_version) = (created, data_version);

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Backups, Inner, PASSWORD, Secrets, failed, location};
 use crate::plan::parse_env;
-use crate::repository::{Context, Location, Repository};
+use crate::repository::{Context, Location, Repository, Snapshot};
 use crate::{images, output};
 
 /// The file of a snapshot that has the state. It is encrypted once more, because it passes the manager's disk.
@@ -122,7 +122,7 @@ impl Backups {
         self.with_repository(target, true, move |_, repository| require_own(repository, &id)).await
     }
 
-    /// Makes a snapshot of a swarm. Returns what has failed nevertheless.
+    /// Makes a snapshot of a swarm. Returns its id, and what has failed nevertheless.
     ///
     /// # Errors
     /// There is no new snapshot.
@@ -132,7 +132,7 @@ impl Backups {
         content: SwarmContent,
         store: Arc<Store>,
         keep: Option<NonZeroUsize>,
-    ) -> Result<Vec<String>> {
+    ) -> Result<(String, Vec<String>)> {
         let save = move |inner: &Inner, repository: &Repository| {
             require_own(repository, &content.id)?;
             if let Err(error) = images::reinstall(&store, &content.images, repository, inner.scratch()?.path()) {
@@ -150,9 +150,17 @@ impl Backups {
                 let removed = repository.keep_newest(&content.id, keep.get(), &made, Timestamp::UNIX_EPOCH);
                 errors.extend(removed.err().map(|error| format!("old snapshots can't be removed: {error}")));
             }
-            Ok(errors)
+            Ok((made.id(), errors))
         };
         self.with_repository(target, false, save).await
+    }
+
+    /// The snapshots of a swarm's state, oldest first.
+    ///
+    /// # Errors
+    /// The repository can't be read.
+    pub async fn swarm_snapshots(&self, target: &SwarmTarget) -> Result<Vec<Snapshot>> {
+        self.with_repository(target, false, |_, repository| repository.snapshots()).await
     }
 
     /// Installs the images of the newest snapshot of a swarm whose id begins with `prefix`, and returns its state.

@@ -31,8 +31,8 @@ pub struct Snapshot {
     machine_id: Option<String>,
     /// Tells volumes with the same name apart. Earlier versions did not record it.
     volume_created: Option<Timestamp>,
-    /// Orders the snapshots of one volume by the age of their data.
-    data_version: Option<DataVersion>,
+    /// Orders the snapshots of one volume by the age of their data. Earlier versions did not record it.
+    pub data_version: Option<DataVersion>,
     pub(super) id: SnapshotId,
     /// The newest snapshot of the same volume when this one was made.
     pub(super) parent: Option<SnapshotId>,
@@ -121,7 +121,7 @@ impl Repository {
         let last = self.own_snapshots(name)?.pop().and_then(|last| last.data_version);
         if self.data_version.zip(last).is_some_and(|(own, last)| own.identity == last.identity && !own.continues(last))
         {
-            let hint = format!("restore that backup, or continue with this data: skep volume backup {name}");
+            let hint = format!("restore that backup, or continue with this data: skep backup create {name}");
             return Err(invalid(Hinted::new("it has older data than its last backup", hint)));
         }
         Ok(())
@@ -160,26 +160,34 @@ impl Repository {
         Err(invalid(Hinted::new(message, hint)))
     }
 
+    /// Finds a snapshot by the beginning of its id, whatever it is a backup of.
+    ///
+    /// # Errors
+    /// No snapshot matches, or several do.
+    pub(crate) fn find_by_id(&self, id: &str) -> io::Result<Snapshot> {
+        let mut all = self.snapshots_with_prefix(id)?;
+        match (all.pop(), all.is_empty()) {
+            (Some(found), true) => Ok(found),
+            (None, _) => Err(invalid(format!("the repository has no snapshot {id}"))),
+            (Some(_), false) => {
+                Err(invalid(Hinted::new(format!("several snapshots begin with {id}"), "give more digits")))
+            }
+        }
+    }
+
     /// Finds a snapshot by the beginning of its id; without an id, the newest one of `/NAME`.
     ///
     /// # Errors
     /// No snapshot matches, or several do.
     pub(crate) fn find(&self, name: &str, id: &str) -> io::Result<Snapshot> {
-        let mut all = self.snapshots_with_prefix(id)?;
         if !id.is_empty() {
-            return match (all.pop(), all.is_empty()) {
-                (Some(found), true) if found.volume().is_some_and(|volume| volume != name) => {
-                    let volume = skep_common::text::line(found.volume().unwrap_or_default(), 255);
-                    let message = format!("snapshot {id} is a backup of volume {volume}, not of {name}");
-                    Err(invalid(Hinted::new(message, format!("add --from {volume} to restore it nevertheless"))))
-                }
-                (Some(found), true) => Ok(found),
-                (None, _) => Err(invalid(format!("the repository has no snapshot {id}"))),
-                (Some(_), false) => {
-                    Err(invalid(Hinted::new(format!("several snapshots begin with {id}"), "give more digits")))
-                }
-            };
+            let found = self.find_by_id(id)?;
+            let Some(other) = found.volume().filter(|volume| *volume != name) else { return Ok(found) };
+            let other = skep_common::text::line(other, 255);
+            let message = format!("snapshot {id} is a backup of volume {other}, not of {name}");
+            return Err(invalid(Hinted::new(message, format!("add --from {other} to restore it nevertheless"))));
         }
+        let mut all = self.snapshots()?;
         let volumes: BTreeSet<&str> =
             all.iter().flat_map(|snapshot| &snapshot.paths).map(|path| path.trim_start_matches('/')).collect();
         let volumes = volumes.into_iter().take(MAX_NAMES).collect::<Vec<_>>().join(", ");

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use skep_lifecycle::volume::VolumeUse;
 use tokio::task::spawn_blocking;
 
 use super::{NewVolume, REPLACEMENT, VolumeSnapshot, Volumes, not_empty};
@@ -30,15 +31,18 @@ impl Volumes {
     /// The volume does not exist, or its file system can't be mounted.
     pub async fn content(&self, name: &str) -> Result<VolumeContent> {
         let (volumes, volume) = (self.clone(), name.to_owned());
-        let open = move || {
-            volumes.find(&volume)?;
-            let user = format!("backup {}", &new_id()[..12]);
-            volumes.register_use(&user, [volume.clone()]);
-            let mut content = VolumeContent { volumes, volume, path: PathBuf::new(), user };
-            content.path = content.volumes.open_for(&content.user, &content.volume)?;
-            Ok(content)
-        };
-        spawn_blocking(open).await?
+        spawn_blocking(move || volumes.open_content(&volume)).await?
+    }
+
+    pub(super) fn open_content(&self, name: &str) -> Result<VolumeContent> {
+        self.find(name)?;
+        let user = format!("backup {}", &new_id()[..12]);
+        self.register_use(&user, [name.to_owned()]);
+        let mut content = VolumeContent { volumes: self.clone(), volume: name.to_owned(), path: PathBuf::new(), user };
+        content.path = self.open_for(&content.user, name)?;
+        // So a copy with the same version as a backup is not older than that.
+        self.advance_data_version(name, VolumeUse::StartOrEnd);
+        Ok(content)
     }
 
     /// Creates a volume that has no directory yet, with what `fill` writes into an empty one. The volume appears when
@@ -152,7 +156,7 @@ impl VolumeContent {
 }
 
 /// Calls `fill`, and waits until what it has written is on disk.
-fn fill_durably<T>(
+pub(super) fn fill_durably<T>(
     directory: &Path,
     fill: impl FnOnce(&Path) -> Result<T>,
     failed: impl Fn(io::Error) -> Error,

@@ -77,7 +77,7 @@ impl Volumes {
     }
 
     /// A data version that can't be stored is not reported either, so a full disk stops no task.
-    fn advance_data_version(&self, name: &str, used: VolumeUse) {
+    pub(super) fn advance_data_version(&self, name: &str, used: VolumeUse) {
         let stored = self.change(name, |volume| {
             if let Some(claim) = self.confirmed_claim(name) {
                 volume.data_version = next_data_version(&claim, volume.data_version, used, new_identity());

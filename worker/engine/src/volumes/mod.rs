@@ -3,6 +3,7 @@
 mod anonymous;
 mod content;
 mod data_versions;
+mod image_size;
 mod leases;
 mod moves;
 mod places;
@@ -37,7 +38,7 @@ pub use content::VolumeContent;
 pub use moves::IncomingVolume;
 pub use places::VolumePlace;
 pub use pool::unmount_pool;
-pub use snapshots::{StandbyStore, VolumeSnapshot};
+pub use snapshots::{Reclaimable, StandbyStore, VolumeSnapshot};
 pub use swarm::{LastBackup, PresentVolume, VolumeClaims, VolumeInventory};
 pub use usage::ContentUsage;
 pub(crate) use usage::usage_of;

@@ -12,18 +12,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use prost::Message as _;
 use skep_common::file;
+use skep_lifecycle::moves::{Incoming, LocalCopies, former_name};
 use skep_proto::time::{UnixTime, unix_ns};
-use skep_proto::v1::{self, LocalVolume, MovedVolume};
+use skep_proto::v1::{self, DataVersion, LocalVolume, MovedVolume};
+use skep_runtime::VolumeSource;
 
+use super::content::fill_durably;
 use super::pool::POOL;
 use super::subvolumes::subvolume_at;
-use super::{VolumeTable, Volumes, missing, names_of};
+use super::{NewVolume, VolumeTable, Volumes, missing, names_of};
 use crate::error::{Error, Result};
 use crate::events::VolumeAction;
 use crate::{names, new_id};
@@ -43,7 +47,7 @@ pub(super) const COPY_DIRECTORIES: [&str; 3] = [RETAINED, INCOMING, INCOMPLETE];
 /// Prefix of the directories in these three that wait for their removal.
 const DISCARDED: &str = ".discarded-";
 pub(super) const CONTENT: &str = "_data";
-/// An empty file, so that a full disk can take it.
+/// Its time is that of the content. It has the data version, unless the disk was full.
 pub(super) const FROZEN: &str = "_frozen";
 /// Contains the id of the move whose last copy is on disk.
 const COMPLETE: &str = "_complete";
@@ -88,11 +92,9 @@ impl Volumes {
     /// # Errors
     /// The volume does not exist, or the disk fails.
     pub fn freeze(&self, name: &str) -> Result<()> {
-        self.find(name)?;
-        let marker = self.0.dir.join(name).join(FROZEN);
+        let version = self.find(name)?.data_version;
         self.0.table.lock().frozen.insert(name.to_owned());
-        let stored = File::create(&marker).and_then(|file| file.sync_all()).and_then(|()| file::sync_parent(&marker));
-        stored.map_err(failed(name, "frozen"))
+        mark_frozen(&self.0.dir.join(name), version, SystemTime::now()).map_err(failed(name, "frozen"))
     }
 
     /// Lets containers mount a frozen volume again.
@@ -177,6 +179,37 @@ impl Volumes {
         create().map(|()| IncomingVolume::within(&directory)).map_err(failed(name, "received"))
     }
 
+    /// Writes the copy of a recovery with `fill`, and waits until it is on disk. A volume with driver options is filled
+    /// in place, because its content can't be renamed.
+    ///
+    /// # Errors
+    /// An error of `fill`, the place of a volume with options has files, or the disk fails.
+    pub fn fill_incoming(
+        &self,
+        volume: &MovedVolume,
+        move_id: &str,
+        subvolume: Option<&str>,
+        fill: impl FnOnce(&Path) -> Result<()>,
+    ) -> Result<()> {
+        let name = &volume.name;
+        let failed = failed(name, "restored");
+        if volume.options.is_empty() {
+            let content = self.begin_conversion(name, subvolume)?.content;
+            self.sweep();
+            fs::create_dir(&content).map_err(&failed)?;
+            fill_durably(&content, fill, &failed)?;
+        } else {
+            if let VolumeSource::Directory(path) = VolumeSource::parse(&volume.options)? {
+                fs::create_dir_all(path).map_err(&failed)?;
+            }
+            let (labels, options) = (volume.labels.clone(), volume.options.clone());
+            self.insert(NewVolume { name: name.clone(), labels, options, ..NewVolume::default() })?;
+            self.open_content(name)?.replace(false, || Ok(()), fill)?;
+            self.begin_conversion(name, None)?;
+        }
+        self.complete_incoming(name, move_id)
+    }
+
     /// Records that the last copy of a move is on disk.
     ///
     /// # Errors
@@ -188,6 +221,23 @@ impl Volumes {
     /// Whether this node has the last copy of a move.
     pub fn is_incoming_complete(&self, name: &str, move_id: &str) -> bool {
         fs::read(self.incoming(name).join(COMPLETE)).is_ok_and(|stored| stored == move_id.as_bytes())
+    }
+
+    /// What this node has under the name of a volume that moves to it.
+    pub fn local_copies(&self, volume: &MovedVolume, move_id: &str) -> LocalCopies {
+        let name = &volume.name;
+        let incoming = match (self.is_incoming_complete(name, move_id), self.incoming(name).join(CONTENT).exists()) {
+            (false, _) if self.subvolume_of(name).as_deref() == Some(move_id) => Incoming::Installed,
+            (false, _) => Incoming::Incomplete,
+            (true, true) => Incoming::Complete,
+            (true, false) => Incoming::Installed,
+        };
+        LocalCopies {
+            volume: self.is_present(name).then(|| self.subvolume_of(name).unwrap_or_default()),
+            has_retained: self.has_retained_copy(name),
+            has_former: former_name(volume).is_some_and(|former| self.is_present(former)),
+            incoming,
+        }
     }
 
     /// Makes the last copy of a move the volume.
@@ -221,30 +271,18 @@ impl Volumes {
         Ok(())
     }
 
-    /// Checks that this node has a volume, or still keeps the content that it had before a move.
-    ///
-    /// # Errors
-    /// It has neither.
-    pub fn require_copy(&self, name: &str) -> Result<()> {
-        if self.is_present(name) || self.has_retained_copy(name) {
-            return Ok(());
-        }
-        let hint = "restore a backup there first with \"skep volume restore\", or create an empty volume there";
-        Err(Error::conflict(format!("it has no volume {name}"), hint))
-    }
-
     /// Makes the retained content of a volume the volume again, unless this node has one with the name.
     ///
     /// # Errors
-    /// Those of [`Volumes::require_copy`], or the disk fails.
+    /// It has neither, or the disk fails.
     pub fn adopt(&self, volume: &MovedVolume) -> Result<()> {
         let name = &volume.name;
         if self.is_present(name) {
             return Ok(());
         }
         // After a crash in `install`, the content is in its place already.
-        if !self.mountpoint(name).exists() {
-            self.require_copy(name)?;
+        if !self.mountpoint(name).exists() && !self.has_retained_copy(name) {
+            return Err(missing(name));
         }
         self.install(volume, &self.0.dir.join(RETAINED).join(name).join(CONTENT))
     }
@@ -254,6 +292,11 @@ impl Volumes {
         let copies = entries(&self.0.dir.join(RETAINED)).into_iter().filter(|(name, _)| self.has_retained_copy(name));
         let frozen_at = |copy: PathBuf| fs::metadata(copy.join(FROZEN)).and_then(|marker| marker.modified());
         copies.map(|(name, copy)| (name, frozen_at(copy).map_or(UnixTime::EPOCH, UnixTime::from))).collect()
+    }
+
+    /// `None`: there is no retained copy, or its version is unknown.
+    pub(super) fn retained_version(&self, name: &str) -> Option<DataVersion> {
+        frozen_version(&self.0.dir.join(RETAINED).join(name))
     }
 
     /// The volumes of which a failed move has left a copy.
@@ -469,6 +512,26 @@ pub(super) fn moving(name: &str) -> Error {
 pub(super) fn failed(name: &str, verb: &str) -> impl Fn(io::Error) -> Error {
     let what = format!("volume {name} can't be {verb}");
     move |error| Error::failed(&what, &error)
+}
+
+/// Writes the file [`FROZEN`] into the directory of a copy.
+pub(super) fn mark_frozen(copy: &Path, version: Option<DataVersion>, content_time: SystemTime) -> io::Result<()> {
+    let path = copy.join(FROZEN);
+    let mut marker = File::create(&path)?;
+    // A full disk is a reason for a move, and may still take an empty file.
+    let _ = marker.write_all(&version.unwrap_or_default().encode_to_vec());
+    marker.set_modified(content_time)?;
+    marker.sync_all().and_then(|()| file::sync_parent(&path))
+}
+
+/// The version that [`mark_frozen`] has stored.
+pub(super) fn frozen_version(copy: &Path) -> Option<DataVersion> {
+    read_version(&copy.join(FROZEN))
+}
+
+pub(super) fn read_version(file: &Path) -> Option<DataVersion> {
+    let encoded = fs::read(file).ok().filter(|encoded| !encoded.is_empty())?;
+    DataVersion::decode(encoded.as_slice()).ok()
 }
 
 /// Only root may enter: a copy can contain devices and setuid programs.

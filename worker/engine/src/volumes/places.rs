@@ -14,6 +14,8 @@ pub struct VolumePlace {
     pub path: PathBuf,
     /// Whether a file system is mounted there only while a container runs.
     pub is_mounted_on_demand: bool,
+    /// Whether the engine chose the place. Otherwise the user did, and it may be read-only on purpose.
+    pub is_managed: bool,
 }
 
 impl Volumes {
@@ -22,12 +24,14 @@ impl Volumes {
     pub fn try_list_used(&self) -> Option<BTreeMap<String, VolumePlace>> {
         let table = self.0.table.try_lock()?;
         let place = |name: &String| {
-            let (path, is_mounted_on_demand) = match VolumeSource::parse(&table.volumes.get(name)?.options).ok()? {
+            let source = VolumeSource::parse(&table.volumes.get(name)?.options).ok()?;
+            let is_managed = matches!(source, VolumeSource::Own);
+            let (path, is_mounted_on_demand) = match source {
                 VolumeSource::Own => (self.mountpoint(name), false),
                 VolumeSource::Directory(path) => (path, false),
                 VolumeSource::FileSystem { .. } => (self.mountpoint(name), true),
             };
-            Some((name.clone(), VolumePlace { path, is_mounted_on_demand }))
+            Some((name.clone(), VolumePlace { path, is_mounted_on_demand, is_managed }))
         };
         Some(table.users.values().flatten().filter_map(place).collect())
     }

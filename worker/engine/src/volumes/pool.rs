@@ -1,14 +1,14 @@
 //! The directory on btrfs in which a node has its subvolumes. All calls block.
 //!
-//! If the data directory has another file system, the pool is a mounted image. All blocks of that are allocated, so a
-//! full disk never fails a write of btrfs. It grows before it is full, returns unused space while the disk is under
-//! pressure, and is removed when it is empty.
+//! If the data directory has another file system, the pool is a mounted image; `image_size` decides how large that is.
+//! It returns unused space while the disk is under pressure, and is removed when it is empty.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use backon::{BlockingRetryable as _, ConstantBuilder};
@@ -16,25 +16,21 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::mount::{UnmountFlags, unmount};
 use skep_runtime::btrfs;
-use skep_tree::{DiskUsage, Supply};
+use skep_tree::DiskUsage;
 use tokio::sync::watch;
 
+use super::image_size::{ImageSize, ImageUsage, STEP_BYTES, Shortage, is_nearly_short};
 use super::moves::create_private;
 
 /// Its name among the volumes.
 pub(super) const POOL: &str = ".pool";
 /// The size of a new image: about the smallest that `mkfs.btrfs` takes.
 const FIRST_BYTES: u64 = 128 << 20;
-/// The free space that an image keeps: what a fast disk writes until the next check, or a quarter of its content.
-const HEADROOM_BYTES: u64 = 2 << 30;
-/// An image grows by multiples of this.
-const STEP_BYTES: u64 = 32 << 20;
-/// An image shrinks by this much at a time. It can't grow meanwhile, so each step must be short.
-const SHRINK_BYTES: u64 = 512 << 20;
-/// Shrinking leaves this much unallocated. Without it, btrfs can run out of space for metadata while data has room.
-const UNALLOCATED_BYTES: u64 = 1 << 30;
-/// With less free space, sent snapshots are removed, and no new ones are taken.
-const SHORTAGE_BYTES: u64 = 64 << 20;
+/// On a disk with less free space, data and metadata share their block groups. Otherwise one large file can get all of
+/// a small image assigned to data, and then each write fails for lack of metadata space, even after its removal.
+const MIXED_BELOW_BYTES: u64 = 8 << 30;
+/// The largest part of its device that btrfs assigns at once.
+const MAX_CHUNK_BYTES: u64 = 1 << 30;
 /// How long the kernel may take to release an image after its last mount.
 const RELEASE: ConstantBuilder = ConstantBuilder::new().with_delay(Duration::from_millis(100)).with_max_times(200);
 const PROGRAM_DIRECTORIES: &str = "/usr/local/sbin:/usr/sbin:/sbin";
@@ -46,14 +42,18 @@ pub(super) struct SubvolumePool {
     /// Held while subvolumes appear, disappear or get another name.
     names: Mutex<()>,
     growth: Mutex<()>,
+    reserved_bytes: AtomicU64,
     pub(super) exists: watch::Sender<bool>,
+    /// Changes when the snapshots for standbys are removed for lack of space.
+    pub(super) shortages: watch::Sender<()>,
 }
 
 impl SubvolumePool {
     /// Mounts the image, if there is one. After a failure, its volumes are missing.
     pub(super) fn open(volumes: &Path) -> Self {
-        let (root, (names, growth, exists)) = (volumes.join(POOL), Default::default());
-        let pool = Self { image: volumes.join(format!("{POOL}.btrfs")), root, names, growth, exists };
+        let (root, image) = (volumes.join(POOL), volumes.join(format!("{POOL}.btrfs")));
+        let (names, growth, reserved_bytes, exists, shortages) = Default::default();
+        let pool = Self { root, image, names, growth, reserved_bytes, exists, shortages };
         if (pool.image.exists() || btrfs::contains(&pool.root))
             && let Err(error) = pool.lock()
         {
@@ -115,56 +115,98 @@ impl SubvolumePool {
         Ok(rustix::fs::chmod(&self.root, rustix::fs::Mode::RWXU)?)
     }
 
-    /// Lets the image grow, so that it has its headroom after this many more bytes. It leaves the node's reserve, and
-    /// takes at most half of the rest as headroom.
+    /// Sets the sum of the sizes that the volumes in the pool have in their labels.
+    pub(super) fn set_reserved(&self, bytes: u64) {
+        self.reserved_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Adapts the image to the free space of the disk, and allocates its headroom and this many more bytes.
     pub(super) fn make_room(&self, bytes: u64) -> io::Result<()> {
-        let _growing = self.growth.lock();
-        if !*self.exists.borrow() || !self.image.exists() {
-            return Ok(());
+        let _resizing = self.growth.lock();
+        let Some((image, usage)) = self.open_image()? else { return Ok(()) };
+        let ImageSize { length, allocated } = usage.next_size(bytes);
+        if length > usage.size.length {
+            image.set_len(length)?;
         }
-        let (image, inner) = (File::options().write(true).open(&self.image)?, statvfs(&self.root)?);
-        let (total, free) = (inner.f_blocks * inner.f_frsize, inner.f_bavail * inner.f_frsize);
-        let (spare, metadata) = (skep_tree::spare_bytes(&image).unwrap_or(0), image.metadata()?);
-        let headroom = full_headroom(total.saturating_sub(free)).min((spare + free).saturating_sub(bytes) / 2);
-        let missing = bytes.saturating_add(headroom).saturating_sub(free);
-        // Space for a part of a copy would be of no use.
-        let growth = if missing <= spare { missing / STEP_BYTES * STEP_BYTES } else { 0 };
-        // `fstrim` makes holes.
-        if growth > 0 || metadata.blocks() * 512 < metadata.len() {
-            fallocate(&image, FallocateFlags::empty(), 0, total + growth)?;
+        if allocated > usage.size.allocated {
+            fallocate(&image, FallocateFlags::empty(), 0, allocated)?;
+        }
+        if length < usage.size.length {
+            btrfs::shrink_image(&image, &self.root, length)?;
+        } else if length > usage.file_system_bytes + STEP_BYTES || allocated > usage.size.allocated {
             image.sync_all()?;
             btrfs::grow_to_image(&self.root)?;
         }
         Ok(())
     }
 
-    /// Returns one step of unused space to the disk, if that is under pressure. Holes would be simpler, but then a full
-    /// disk could fail a write of btrfs.
+    /// Returns one step of unused space to the disk, if that is under pressure.
     pub(super) fn shrink(&self) -> io::Result<()> {
         let _resizing = self.growth.lock();
-        if !*self.exists.borrow() || !self.image.exists() || !DiskUsage::of(&self.image)?.is_short_of_bytes() {
+        if !self.image.exists() || !DiskUsage::of(&self.image)?.is_short_of_bytes() {
             return Ok(());
         }
+        let Some((image, usage)) = self.open_image()? else { return Ok(()) };
+        let Some(length) = usage.smaller_length(btrfs::allocated_bytes(&self.root)?) else { return Ok(()) };
+        // The volumes have less space until the image grows again, so this waits for the end of a large write.
+        if btrfs::pending_bytes(&self.root).unwrap_or(0) > 2 * STEP_BYTES {
+            return Ok(());
+        }
+        btrfs::shrink_image(&image, &self.root, length)
+    }
+
+    /// `None`: the pool has no image.
+    fn open_image(&self) -> io::Result<Option<(File, ImageUsage)>> {
+        if !*self.exists.borrow() || !self.image.exists() {
+            return Ok(None);
+        }
         let image = File::options().write(true).open(&self.image)?;
-        // If somebody has unmounted the image, the call would resize the file system of the data directory.
-        if fs::metadata(&self.root)?.dev() == image.metadata()?.dev() {
+        let metadata = image.metadata()?;
+        // If somebody has unmounted the image, a resize would change the file system of the data directory.
+        if fs::metadata(&self.root)?.dev() == metadata.dev() {
             return Err(io::Error::other("its image is not mounted"));
         }
-        let (inner, allocated) = (DiskUsage::of(&self.root)?.bytes, btrfs::allocated_bytes(&self.root)?);
-        let Some(size) = smaller_size(image.metadata()?.len(), inner, allocated) else { return Ok(()) };
-        btrfs::shrink_image(&image, &self.root, size)
+        let size = ImageSize::of_file(metadata.len(), metadata.blocks() * 512);
+        let inner = DiskUsage::of(&self.root)?.bytes;
+        let usage = ImageUsage {
+            size,
+            file_system_bytes: inner.total,
+            used: inner.total.saturating_sub(inner.free),
+            assigned_end: btrfs::allocated_end(&self.root, size.allocated.saturating_sub(MAX_CHUNK_BYTES))?,
+            reserved: self.reserved_bytes.load(Ordering::Relaxed),
+            spare: skep_tree::spare_bytes(&image).unwrap_or(0),
+            disk_bytes: DiskUsage::of(&self.image)?.bytes.total,
+        };
+        Ok(Some((image, usage)))
     }
 
-    /// The bytes of the disk that the image occupies without content. 0: there is no image.
-    pub(super) fn unused_bytes(&self) -> u64 {
-        if !*self.exists.borrow() || !self.image.exists() {
-            return 0;
-        }
-        DiskUsage::of(&self.root).map_or(0, |inner| inner.bytes.free)
+    /// The bytes of the disk that the image occupies, and how many of them have no content. `None`: there is no image.
+    pub(super) fn image_bytes(&self) -> Option<(u64, u64)> {
+        let (_, usage) = self.open_image().ok()??;
+        Some((usage.size.allocated, usage.size.allocated.saturating_sub(usage.used)))
     }
 
-    pub(super) fn is_short_of_space(&self) -> bool {
-        statvfs(&self.root).is_ok_and(|disk| disk.f_bavail * disk.f_frsize < SHORTAGE_BYTES)
+    /// The bytes that can still be written.
+    pub(super) fn spare_bytes(&self) -> u64 {
+        File::open(&self.root).ok().and_then(skep_tree::spare_bytes).unwrap_or(0)
+    }
+
+    /// Why the volumes can afford no snapshots now.
+    pub(super) fn shortage(&self) -> Option<Shortage> {
+        let disk = statvfs(&self.root).ok()?;
+        let pending = btrfs::pending_bytes(&self.root).unwrap_or(0);
+        let written = disk.f_blocks.saturating_sub(disk.f_bfree) * disk.f_frsize;
+        Shortage::of(written + pending, (disk.f_bavail * disk.f_frsize).saturating_sub(pending))
+    }
+
+    /// Whether [`SubvolumePool::shortage`] needs frequent checks.
+    pub(super) fn is_nearly_short(&self) -> bool {
+        DiskUsage::of(&self.root).is_ok_and(|disk| is_nearly_short(disk.bytes.free))
+    }
+
+    /// Lets the kernel free the space of removed snapshots now, and not within a minute.
+    pub(super) fn commit(&self) -> io::Result<()> {
+        btrfs::commit(&self.root)
     }
 
     pub(super) fn remove_if_empty(&self) -> io::Result<()> {
@@ -180,18 +222,6 @@ impl SubvolumePool {
         }
         Ok(())
     }
-}
-
-/// The free space of an image with this much content, if the disk has room.
-fn full_headroom(used: u64) -> u64 {
-    HEADROOM_BYTES.max(used / 4)
-}
-
-/// The size of an image after one step of shrinking. `inner`: its file system. `None`: it would lose its headroom.
-fn smaller_size(image_bytes: u64, inner: Supply, allocated: u64) -> Option<u64> {
-    let used = inner.total.saturating_sub(inner.free);
-    let smallest = (used + full_headroom(used)).max(allocated + UNALLOCATED_BYTES);
-    image_bytes.checked_sub(SHRINK_BYTES).filter(|size| *size >= smallest)
 }
 
 /// Unmounts the pool of the engine with this data directory, while no daemon and no container runs.
@@ -214,29 +244,13 @@ fn format(path: &Path) -> io::Result<()> {
     skep_tree::check_room(&image, FIRST_BYTES)?;
     fallocate(&image, FallocateFlags::empty(), 0, FIRST_BYTES)?;
     let program = mkfs().ok_or_else(|| io::Error::other("mkfs.btrfs is missing"))?;
+    let is_small = skep_tree::spare_bytes(&image).is_some_and(|spare| spare < MIXED_BELOW_BYTES);
+    let mut mkfs = Command::new(program);
     // A second copy of the metadata would slow each commit down, and the standby is one already.
-    let output = Command::new(program).args(["--quiet", "--nodiscard", "--metadata", "single"]).arg(path).output()?;
+    mkfs.args(["--quiet", "--nodiscard", "--metadata", "single", "--data", "single"]);
+    let output = mkfs.args(is_small.then_some("--mixed")).arg(path).output()?;
     if !output.status.success() {
         return Err(io::Error::other(format!("mkfs.btrfs: {}", String::from_utf8_lossy(&output.stderr).trim())));
     }
     image.sync_all()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_image_shrinks_in_steps_and_keeps_its_headroom() {
-        let smaller = |image: u64, total: u64, used: u64| {
-            let inner = Supply { free: (total - used) << 20, total: total << 20 };
-            smaller_size(image << 20, inner, used << 20).map(|size| size >> 20)
-        };
-        assert_eq!(smaller(10_240, 10_240, 100), Some(9728));
-        assert_eq!(smaller(2560, 2560, 100), None);
-        assert_eq!(smaller(128, 128, 10), None);
-        assert_eq!(smaller(50_000, 50_000, 40_000), None, "a quarter of the content stays free");
-        assert_eq!(smaller(3072, 2560, 100), Some(2560), "a crash has left the end of the image");
-        assert_eq!(smaller_size(10 << 30, Supply { free: 9 << 30, total: 10 << 30 }, 9 << 30), None, "it is allocated");
-    }
 }

@@ -10,14 +10,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use prost::Message as _;
 use skep_common::file;
 use skep_lifecycle::volume::admits;
 use skep_proto::time::unix_ns;
-use skep_proto::v1::MovedVolume;
+use skep_proto::v1::{DataVersion, MovedVolume};
 use skep_runtime::btrfs::{self, SnapshotMode};
 
 use super::Volumes;
-use super::moves::{CONTENT, FROZEN, IncomingVolume, RETAINED, create_private, discard, entries, failed};
+use super::moves::{
+    CONTENT, IncomingVolume, RETAINED, create_private, discard, entries, failed, mark_frozen, read_version,
+};
 use super::subvolumes::subvolume_at;
 use crate::error::{Error, Result};
 
@@ -26,6 +29,8 @@ const MARKS: &str = ".standby";
 const CONTENT_TIME: &str = "content";
 /// The standby granted a lease at the time of this file, while its copy was behind.
 const GRANT_TIME: &str = "granted";
+/// Followed by the name of a volume: its data version in the copy.
+const VERSION: &str = "version.";
 /// The standby grants no lease.
 const REVOKED: &str = "revoked";
 
@@ -72,6 +77,17 @@ impl Drop for VolumeSnapshot {
     }
 }
 
+/// The space that a standby has for a new copy of some volumes.
+#[derive(Debug)]
+pub struct Reclaimable {
+    /// The content of the copies that it may remove.
+    pub removed: Vec<PathBuf>,
+    /// The content that it had as their primary. That stays, and the other copies may share its blocks.
+    pub displaced: Vec<PathBuf>,
+    /// What is free besides all of them.
+    pub spare_bytes: u64,
+}
+
 /// What a node stores for one standby copy.
 #[derive(Debug, Clone)]
 pub struct StandbyStore {
@@ -84,7 +100,8 @@ impl StandbyStore {
     /// one. They are the same if nothing has changed.
     ///
     /// # Errors
-    /// The volumes are not the expected data in one subvolume, or the disk is full or fails.
+    /// The volumes are not the expected data in one subvolume, or the disk fails. [`io::ErrorKind::QuotaExceeded`]: the
+    /// volumes can't spare the space for a snapshot.
     pub fn take_snapshot(&self, names: &[String], base: u64) -> io::Result<(Option<VolumeSnapshot>, VolumeSnapshot)> {
         let (volumes, pool) = (&self.volumes, &self.volumes.0.pool);
         let base = Some(self.snapshot(SENT, base)).filter(|base| base.path.exists());
@@ -107,8 +124,11 @@ impl StandbyStore {
         {
             return Ok((base, self.snapshot(SENT, known)));
         }
-        if pool.is_short_of_space() {
-            return Err(io::Error::other("its disk is too full for a snapshot"));
+        // The space of removed snapshots counts only after a commit.
+        if pool.shortage().is_some()
+            && let Some(shortage) = pool.commit().map(|()| pool.shortage())?
+        {
+            return Err(io::Error::new(io::ErrorKind::QuotaExceeded, shortage));
         }
         let new = self.snapshot(SENT, unix_ns(SystemTime::now()).unsigned_abs().max(known + 1));
         btrfs::snapshot(&pool.path(subvolume), &new.path, SnapshotMode::ReadOnly)?;
@@ -128,6 +148,73 @@ impl StandbyStore {
         let mut branch = self.volumes.temporary(source.as_ref().map(|source| source.path.as_path()))?;
         branch.number = number;
         Ok(branch)
+    }
+
+    /// A temporary, writable snapshot of the earlier copy of some volumes that is most likely to have their present
+    /// blocks: this standby's, that of an ended one, or what this node had as their primary. `None`: there is none.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn branch_earlier_copy(&self, names: &[String]) -> io::Result<Option<VolumeSnapshot>> {
+        let Some(earlier) = self.earlier_copy(names) else { return Ok(None) };
+        let branch = self.volumes.temporary(Some(&earlier))?;
+        for name in names {
+            // The marks of its former role.
+            let mut others = entries(&branch.path.join(name)).into_iter().filter(|(entry, _)| entry != CONTENT);
+            others.try_for_each(|(_, path)| skep_tree::remove(&path))?;
+            fs::create_dir_all(branch.path.join(VolumeSnapshot::content(name)))?;
+        }
+        Ok(Some(branch))
+    }
+
+    fn earlier_copy(&self, names: &[String]) -> Option<PathBuf> {
+        let pool = &self.volumes.0.pool;
+        let mut subvolumes = pool.list().ok()?;
+        subvolumes.retain(|name| parse(name).is_none_or(|(_, role, _)| role == COMPLETE));
+        let rank = |path: PathBuf| {
+            let count = names.iter().filter(|name| path.join(VolumeSnapshot::content(name)).exists()).count();
+            (count > 0).then(|| (count, btrfs::last_change(&path).unwrap_or(0), path))
+        };
+        subvolumes.iter().filter_map(|name| rank(pool.path(name))).max().map(|(.., path)| path)
+    }
+
+    /// What [`StandbyStore::discard_all`] would gain for some volumes.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn reclaimable(&self, names: &[String]) -> io::Result<Reclaimable> {
+        let volumes = &self.volumes;
+        let complete = self.complete_copy().map(|(number, _)| self.snapshot(COMPLETE, number).path.clone());
+        let of_standby = |name: &String| Some(complete.as_ref()?.join(VolumeSnapshot::content(name)));
+        let mut retained = volumes.retained_directories();
+        let contents = names.iter().filter_map(|name| of_standby(name).or_else(|| retained.remove(name)));
+        let is_displaced =
+            |link: &PathBuf| fs::read_link(link).is_ok_and(|target| names.iter().any(|name| target.ends_with(name)));
+        let displaced = entries(&volumes.0.dir).into_iter().map(|(_, link)| link).filter(is_displaced);
+        Ok(Reclaimable {
+            removed: contents.collect(),
+            displaced: displaced.map(|link| link.join(CONTENT)).collect(),
+            spare_bytes: volumes.0.pool.commit().map(|()| volumes.0.pool.spare_bytes())?,
+        })
+    }
+
+    /// Lets the kernel free the space of removed snapshots now, and not within a minute.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn release_space(&self) -> io::Result<()> {
+        self.volumes.0.pool.commit()
+    }
+
+    /// Makes room for a new copy of some volumes: removes the complete copy, and their retained ones.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn discard_all(&self, names: &[String]) -> Result<()> {
+        let failed = |error| Error::failed("the standby copy can't be removed", &error);
+        self.discard().map_err(failed)?;
+        names.iter().try_for_each(|name| self.volumes.remove_retained(name).map(drop))?;
+        self.volumes.0.pool.commit().map_err(failed)
     }
 
     /// The number of the standby's complete copy, and a time before which that has all writes.
@@ -175,6 +262,20 @@ impl StandbyStore {
         file.set_modified(time).and_then(|()| file.sync_all()).and_then(|()| file::sync_parent(&mark))
     }
 
+    /// The data versions of the volumes in the complete copy.
+    pub fn versions(&self) -> BTreeMap<String, DataVersion> {
+        let marks = entries(&self.mark("")).into_iter();
+        marks.filter_map(|(mark, path)| Some((mark.strip_prefix(VERSION)?.to_owned(), read_version(&path)?))).collect()
+    }
+
+    /// Notes the data version of a volume in the complete copy.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn set_version(&self, name: &str, version: DataVersion) -> io::Result<()> {
+        file::replace_durably(&self.mark(&format!("{VERSION}{name}")), &version.encode_to_vec())
+    }
+
     /// The time that [`StandbyStore::set_grant_time`] has stored last.
     pub fn grant_time(&self) -> Option<SystemTime> {
         fs::metadata(self.mark(GRANT_TIME)).and_then(|mark| mark.modified()).ok()
@@ -204,23 +305,15 @@ impl StandbyStore {
         if is_revoked { file::replace_durably(&mark, &[]) } else { file::remove_durably(&mark) }
     }
 
-    /// Makes the complete copy the volumes of this node.
+    /// Makes the complete copy of a volume the volume of this node, which has no other one with that name.
     ///
     /// # Errors
-    /// It lacks one of them, another volume with such a name is in use, or the disk fails.
-    pub fn promote(&self, moved: &[MovedVolume]) -> Result<()> {
-        let volumes = &self.volumes;
+    /// The copy lacks it, or the disk fails.
+    pub fn promote(&self, volume: &MovedVolume) -> Result<()> {
         self.keep().map_err(|error| Error::failed("the standby copy can't be promoted", &error))?;
-        for volume in moved {
-            let name = &volume.name;
-            let content = volumes.0.pool.path(&self.id).join(VolumeSnapshot::content(name));
-            File::open(content).map_err(failed(name, "found in the standby copy"))?;
-            if volumes.is_present(name) && volumes.subvolume_of(name).as_ref() != Some(&self.id) {
-                volumes.displace(name)?;
-            }
-            volumes.adopt(volume)?;
-        }
-        Ok(())
+        let content = self.volumes.0.pool.path(&self.id).join(VolumeSnapshot::content(&volume.name));
+        File::open(content).map_err(failed(&volume.name, "found in the standby copy"))?;
+        self.volumes.adopt(volume)
     }
 
     /// Makes the complete copy the retained content of its volumes.
@@ -229,8 +322,9 @@ impl StandbyStore {
         let _pool = volumes.0.pool.lock()?;
         if let Some((number, time)) = self.complete_copy().filter(|_| !subvolume.exists()) {
             let copy = self.snapshot(COMPLETE, number);
-            for (_, directory) in entries(&copy.path) {
-                File::create(directory.join(FROZEN))?.set_modified(time)?;
+            let versions = self.versions();
+            for (name, directory) in entries(&copy.path) {
+                mark_frozen(&directory, versions.get(&name).copied(), time)?;
             }
             fs::rename(&copy.path, &subvolume)?;
             rustix::fs::syncfs(File::open(&subvolume)?)?;
@@ -320,9 +414,15 @@ impl Volumes {
         Ok(VolumeSnapshot { number: 0, path, is_temporary: true })
     }
 
-    /// Frees the old blocks that slow standbys keep. These copies then begin again.
+    /// Frees the old blocks that are kept for standbys. These copies continue with a resync.
     pub(super) fn remove_sent_snapshots(&self) -> io::Result<()> {
-        self.remove_snapshots(|_, role, _| role == SENT)
+        let pool = &self.0.pool;
+        if pool.list()?.iter().filter_map(|name| parse(name)).all(|(_, role, _)| role != SENT) {
+            return Ok(());
+        }
+        pool.shortages.send_replace(());
+        self.remove_snapshots(|_, role, _| role == SENT)?;
+        pool.commit()
     }
 
     /// Removes what an earlier daemon has left.

@@ -8,11 +8,11 @@ use std::{fs, io};
 
 use skep_common::file;
 use skep_proto::time::unix_ns;
-use skep_proto::v1::{LocalVolume, Mount};
+use skep_proto::v1::{LocalVolume, Mount, MovedVolume};
 use skep_runtime::btrfs;
 use tokio::task::spawn_blocking;
 
-use super::moves::{COPY_DIRECTORIES, FROZEN, RETAINED, create_private, failed};
+use super::moves::{COPY_DIRECTORIES, FROZEN, RETAINED, create_private, failed, frozen_version};
 use super::pool::POOL;
 use super::{Volumes, missing, wanted};
 use crate::error::{Error, Result};
@@ -21,6 +21,8 @@ use crate::{names, new_id};
 
 /// How often the free space of the pool is checked.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a pool with little free space is checked for a shortage.
+const SHORTAGE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Volumes {
     /// Why this node can have no subvolumes: the end of a sentence about it.
@@ -46,29 +48,55 @@ impl Volumes {
         }
     }
 
-    /// The bytes of the disk that the btrfs image occupies without content. 0: there is no image.
-    pub fn pool_headroom(&self) -> u64 {
-        self.0.pool.unused_bytes()
+    /// The bytes of the disk that the btrfs image occupies, and how many of them have no content. `None`: there is no
+    /// image. Blocks.
+    pub fn image_bytes(&self) -> Option<(u64, u64)> {
+        self.0.pool.image_bytes()
+    }
+
+    /// Changes when the snapshots for standbys are removed for lack of space. Their readers have to close them.
+    pub fn shortages(&self) -> tokio::sync::watch::Receiver<()> {
+        self.0.pool.shortages.subscribe()
     }
 
     /// Keeps enough space free in the pool, but not too much, until the future is dropped.
     pub(crate) async fn maintain_pool(&self) {
+        // A resize may take long, and must not delay the removal of snapshots.
+        tokio::join!(self.resize_pool(), self.relieve_shortages());
+    }
+
+    async fn resize_pool(&self) {
         let mut exists = self.0.pool.exists.subscribe();
         while exists.wait_for(|exists| *exists).await.is_ok() {
             tokio::time::sleep(SPACE_INTERVAL).await;
             let this = self.clone();
             let maintain = move || {
-                this.make_room(0);
-                if this.0.pool.is_short_of_space() {
-                    this.remove_sent_snapshots()?;
-                }
-                this.0.pool.remove_if_empty()?;
+                this.0.pool.set_reserved(this.reserved_bytes());
                 // A move makes room for its whole copy in advance.
-                if this.has_incoming() { Ok(()) } else { this.0.pool.shrink() }
+                let shrunk = if this.has_incoming() { Ok(()) } else { this.0.pool.shrink() };
+                this.make_room(0);
+                this.0.pool.remove_if_empty().and(shrunk)
             };
             if let Ok(Err(error)) = spawn_blocking(maintain).await {
                 tracing::debug!(%error, "space of the subvolumes can't be freed");
             }
+        }
+    }
+
+    async fn relieve_shortages(&self) {
+        let (mut exists, mut is_urgent) = (self.0.pool.exists.subscribe(), false);
+        while exists.wait_for(|exists| *exists).await.is_ok() {
+            tokio::time::sleep(if is_urgent { SHORTAGE_INTERVAL } else { SPACE_INTERVAL }).await;
+            let this = self.clone();
+            let relieve = move || {
+                if this.0.pool.shortage().is_some()
+                    && let Err(error) = this.remove_sent_snapshots()
+                {
+                    tracing::debug!(%error, "the snapshots for standbys can't be removed yet");
+                }
+                this.0.pool.is_nearly_short()
+            };
+            is_urgent = spawn_blocking(relieve).await.unwrap_or(false);
         }
     }
 
@@ -146,18 +174,25 @@ impl Volumes {
         if table.running.values().any(|names| names.contains(name)) {
             return Err(Error::Conflict(format!("another volume {name} is in use on this node")));
         }
-        let (LocalVolume { created_ns, mut labels, options, .. }, directory) = match table.volumes.get(name) {
+        let (record, directory) = match table.volumes.get(name) {
             _ if is_retained => {
                 let retained = self.0.dir.join(RETAINED).join(name);
+                let (created_ns, data_version) = (unix_ns(SystemTime::now()), frozen_version(&retained));
                 file::remove_durably(&retained.join(FROZEN)).map_err(failed(name, "renamed"))?;
-                (LocalVolume { created_ns: unix_ns(SystemTime::now()), ..LocalVolume::default() }, retained)
+                (LocalVolume { created_ns, data_version, ..LocalVolume::default() }, retained)
             }
             Some(record) => (LocalVolume::clone(record), self.0.dir.join(name)),
             None => return Err(missing(name)),
         };
+        // By the data version, the managers still know it as a copy of the volume.
+        let LocalVolume { created_ns, mut labels, options, data_version, .. } = record;
         labels.retain(|label, _| label == skep_proto::STACK_LABEL);
-        let new = format!("{name:.200}-former-{}", jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S"));
-        let renamed = LocalVolume { name: new.clone(), created_ns, labels, options, ..LocalVolume::default() };
+        let mut new = format!("{name:.200}-former-{}", jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S"));
+        while table.volumes.contains_key(&new) {
+            new.push_str("-2");
+        }
+        let renamed =
+            LocalVolume { name: new.clone(), created_ns, labels, options, data_version, ..LocalVolume::default() };
         self.0.records.save(&new, &renamed)?;
         let path = self.0.dir.join(&new);
         fs::rename(directory, &path).map_err(failed(name, "renamed"))?;
@@ -169,6 +204,31 @@ impl Volumes {
         self.announce(&new, VolumeAction::Create);
         file::sync_parent(&path).map_err(failed(name, "renamed"))?;
         self.0.records.remove(name)
+    }
+
+    /// Undoes [`Volumes::displace`]: the volume `former` becomes this one, of which the node has no other data.
+    ///
+    /// # Errors
+    /// A container has it, or the disk fails.
+    pub fn take_former(&self, volume: &MovedVolume, former: &str) -> Result<()> {
+        let name = &volume.name;
+        let mut table = self.0.table.lock();
+        if table.users.values().any(|names| names.contains(former)) {
+            return Err(Error::conflict(format!("volume {former} is in use"), "remove its containers"));
+        }
+        let own = self.0.dir.join(name);
+        let rename = || {
+            self.remove_directory(&own)?;
+            fs::rename(self.0.dir.join(former), &own)?;
+            file::sync_parent(&own)
+        };
+        self.note_removal(former);
+        rename().map_err(failed(former, "renamed"))?;
+        table.volumes.remove(former);
+        drop(table);
+        self.announce(former, VolumeAction::Destroy);
+        self.0.records.remove(former)?;
+        self.adopt(volume)
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use skep_lifecycle::volume::may_create;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{LocalVolume, VolumeClaim};
+use skep_proto::v1::{DataVersion, LocalVolume, OwnBackup, VolumeClaim};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -23,10 +23,12 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 pub type VolumeClaims = BTreeMap<String, VolumeClaim>;
 
 /// The results of the backups of a volume.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct LastBackup {
-    /// When the newest snapshot was begun.
-    pub good: Option<UnixTime>,
+    /// The newest snapshot.
+    pub good: Option<OwnBackup>,
+    /// When the last backup began, also one that has failed or still runs.
+    pub attempt: Option<UnixTime>,
     /// The last backup has made no snapshot.
     pub has_failed: bool,
 }
@@ -51,9 +53,9 @@ pub struct VolumeInventory {
     pub present: Vec<PresentVolume>,
     /// The claimed volumes that a user has removed.
     pub removed: Vec<String>,
-    /// The copies from before a move, with the time of their content. A copy is left out once the swarm's volume is
-    /// back on this node.
-    pub retained: BTreeMap<String, UnixTime>,
+    /// The copies from before a move, with the time and the version of their content. A copy is left out once the
+    /// swarm's volume is back on this node.
+    pub retained: BTreeMap<String, (UnixTime, Option<DataVersion>)>,
     /// The anonymous volumes with data of ended tasks, each with the name of its service.
     pub left: BTreeMap<String, String>,
     /// The volumes of which a failed move has left a copy.
@@ -131,6 +133,16 @@ impl Volumes {
         known.claims.as_ref().and_then(|claims| claims.get(name)).cloned().unwrap_or_default()
     }
 
+    /// The sum of the sizes that the volumes in subvolumes have in their labels. Blocks.
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        let known = self.0.swarm.known.lock();
+        let sized = known.claims.iter().flat_map(BTreeMap::values).filter(|claim| claim.reserved_bytes > 0);
+        let sized: Vec<(String, u64)> = sized.map(|claim| (claim.name.clone(), claim.reserved_bytes)).collect();
+        drop(known);
+        let in_pool = sized.into_iter().filter(|(name, _)| self.subvolume_of(name).is_some());
+        in_pool.map(|(_, bytes)| bytes).fold(0, u64::saturating_add)
+    }
+
     /// Has the inventory reported again.
     pub fn notify(&self) {
         self.0.swarm.changes.send_modify(|count| *count += 1);
@@ -158,7 +170,7 @@ impl Volumes {
 
     /// Sets the results of a volume's backups.
     pub fn set_last_backup(&self, name: &str, backup: LastBackup) {
-        if self.0.swarm.known.lock().backups.insert(name.to_owned(), backup) != Some(backup) {
+        if self.0.swarm.known.lock().backups.insert(name.to_owned(), backup.clone()) != Some(backup) {
             self.notify();
         }
     }
@@ -192,6 +204,8 @@ impl Volumes {
         let incomplete = self.incomplete();
         let mut retained = self.retained();
         retained.retain(|name, _| self.find(name).is_err() || !claims.get(name).is_some_and(|claim| claim.named));
+        let retained = retained.into_iter().map(|(name, time)| (name.clone(), (time, self.retained_version(&name))));
+        let retained = retained.collect();
         // Read after the directories: a volume that is being removed is already listed here.
         let known = self.0.swarm.known.lock();
         let removed = known.removed.iter().filter(|name| !records.iter().any(|record| record.name == **name));
@@ -199,7 +213,7 @@ impl Volumes {
         let present = records.into_iter().zip(subvolumes).map(|(record, subvolume)| PresentVolume {
             subvolume,
             is_open: open.contains(&record.name),
-            backup: known.backups.get(&record.name).copied().unwrap_or_default(),
+            backup: known.backups.get(&record.name).cloned().unwrap_or_default(),
             record,
         });
         VolumeInventory { present: present.collect(), removed, retained, left, incomplete, free_bytes }

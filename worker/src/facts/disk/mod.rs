@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use rustix::fs::{Mode, OFlags, StatVfsMountFlags};
 use rustix::io::Errno;
-use skep_engine::{Engine, Volumes};
+use skep_engine::{Engine, VolumePlace, Volumes};
 use skep_proto::v1::{DiskFault, DiskState};
 use skep_tree::DiskUsage;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -45,9 +45,7 @@ pub(super) struct Disks {
 }
 
 struct WatchedVolume {
-    path: PathBuf,
-    /// Whether a file system is mounted at `path` only while a container runs.
-    is_mounted_on_demand: bool,
+    place: VolumePlace,
     disk: WatchedDisk,
 }
 
@@ -79,12 +77,12 @@ impl Disks {
         if let Some(data_device) = self.data.device {
             self.follow(engine.volumes());
             let is_due = |(_, volume): &(&String, &mut WatchedVolume)| {
-                volume.is_mounted_on_demand || volume.disk.device != Some(data_device)
+                volume.place.is_mounted_on_demand || volume.disk.device != Some(data_device)
             };
             let mut checks = Vec::new();
             for (name, volume) in self.volumes.iter_mut().filter(is_due).take(MAX_VOLUMES) {
-                let path = volume.path.clone();
-                checks.push(volume.disk.check(name, move || measure_volume(&path, data_device)));
+                let place = volume.place.clone();
+                checks.push(volume.disk.check(name, move || measure_volume(&place, data_device)));
             }
             join_all(checks).await;
         }
@@ -110,12 +108,7 @@ impl Disks {
         let Some(used) = volumes.try_list_used() else { return };
         self.volumes.retain(|name, volume| used.contains_key(name) || volume.disk.pending.is_some());
         for (name, place) in used {
-            let (path, is_mounted_on_demand) = (place.path, place.is_mounted_on_demand);
-            self.volumes.entry(name).or_insert(WatchedVolume {
-                path,
-                is_mounted_on_demand,
-                disk: WatchedDisk::default(),
-            });
+            self.volumes.entry(name).or_insert(WatchedVolume { place, disk: WatchedDisk::default() });
         }
     }
 }
@@ -166,14 +159,20 @@ fn measure_data(probe_file: &Path) -> Result<Measurement, Errno> {
     Ok(Measurement { device: rustix::fs::stat(directory)?.st_dev, usage: usage(directory)? })
 }
 
-fn measure_volume(path: &Path, data_device: u64) -> Result<Measurement, Errno> {
-    let device = rustix::fs::stat(path)?.st_dev;
-    let usage = if device == data_device { None } else { usage(path)? };
-    if usage.is_some() {
-        // A server may export the volume read-only on purpose.
-        let _ = begin_write(path);
+fn measure_volume(place: &VolumePlace, data_device: u64) -> Result<Measurement, Errno> {
+    let device = rustix::fs::stat(&place.path)?.st_dev;
+    if device == data_device {
+        return Ok(Measurement { device, usage: None });
     }
-    Ok(Measurement { device, usage })
+    match begin_write(&place.path) {
+        Err(errno) if is_write_failure(errno, place) => Err(errno),
+        _ => Ok(Measurement { device, usage: usage(&place.path)? }),
+    }
+}
+
+/// btrfs turns read-only after an error. A file system that the user chose may be read-only on purpose.
+fn is_write_failure(errno: Errno, place: &VolumePlace) -> bool {
+    is_failure(errno) && (errno != Errno::ROFS || place.is_managed)
 }
 
 /// Reads a block past the page cache, which would answer for a device that is gone.
@@ -206,6 +205,10 @@ mod tests {
         Ok(Measurement { device: 1, usage: None })
     }
 
+    fn place(path: &Path, is_managed: bool) -> VolumePlace {
+        VolumePlace { path: path.to_owned(), is_mounted_on_demand: false, is_managed }
+    }
+
     fn state(disk: &WatchedDisk) -> Option<DiskState> {
         disk.fault.as_ref().map(DiskFault::state)
     }
@@ -236,13 +239,27 @@ mod tests {
     }
 
     #[test]
+    fn a_refused_write_is_a_failure_unless_the_disk_is_full_or_read_only_on_purpose() {
+        for (errno, is_managed, expected) in [
+            (Errno::ROFS, true, true),
+            (Errno::ROFS, false, false),
+            (Errno::IO, false, true),
+            (Errno::NOSPC, true, false),
+            (Errno::ACCESS, false, false),
+        ] {
+            assert_eq!(is_write_failure(errno, &place(Path::new("/"), is_managed)), expected, "{errno} {is_managed}");
+        }
+    }
+
+    #[test]
     fn a_measurement_leaves_nothing_behind() -> anyhow::Result<()> {
         let directory = tempfile::tempdir()?;
         let file = directory.path().join("id");
         std::fs::write(&file, "id")?;
         let data = measure_data(&file)?;
-        assert!(data.usage.is_some() && measure_volume(directory.path(), data.device)?.usage.is_none());
-        assert!(measure_volume(directory.path(), data.device + 1)?.usage.is_some());
+        let volume = place(directory.path(), true);
+        assert!(data.usage.is_some() && measure_volume(&volume, data.device)?.usage.is_none());
+        assert!(measure_volume(&volume, data.device + 1)?.usage.is_some());
         assert_eq!(std::fs::read_dir(directory.path())?.count(), 1);
         Ok(())
     }

@@ -93,7 +93,7 @@ impl RunningScan {
 /// The unused space in the btrfs image for standby copies, which no directory shows.
 fn pool_headroom(engine: &Engine) -> (ConsumerId, Amount) {
     let id = ConsumerId { kind: DiskConsumerKind::PoolHeadroom, name: String::new(), task_id: String::new() };
-    (id, Amount { used: engine.volumes().pool_headroom(), ..Amount::default() })
+    (id, Amount { used: engine.volumes().image_bytes().map_or(0, |(_, unused)| unused), ..Amount::default() })
 }
 
 /// The consumers on the disk of the data directory.

@@ -5,6 +5,7 @@
 //! parts of the new snapshot from that store. So a file with a new name does not travel again, and hard links stay.
 
 mod changes;
+mod resync;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +31,7 @@ use crate::send::{PieceBuffer, special_file};
 use crate::walk::{Pinned, unreadable};
 use crate::{Error, attributes};
 pub use changes::{ChangedPaths, ChangesAt};
+pub use resync::{index_tree, resync_snapshot};
 
 /// What is read at once.
 const CHUNK_BYTES: u64 = 512 << 10;
@@ -54,7 +56,7 @@ pub fn send_snapshot(
     let open = |path| Pinned::top(path).map_err(unreadable(path));
     let (changes, top) = (old.map(|(_, changes)| changes).unwrap_or_default(), Path::new("/"));
     let (old, new) = (old.map(|(path, _)| open(path)).transpose()?, open(new)?);
-    let mut pass = SnapshotPass { output: PieceBuffer::new(send), store: HashMap::new(), last_number: 0 };
+    let mut pass = SnapshotPass::new(send);
     if let Some(old) = &old {
         pass.recall(old, if_same_file(Some(&new), old), changes, top)?;
         // A restore has replaced the whole directory.
@@ -63,8 +65,7 @@ pub fn send_snapshot(
         }
     }
     pass.directory(&new, if_same_file(old.as_ref(), &new), changes, top)?;
-    pass.store.into_values().try_for_each(|number| pass.output.push(Kind::Forget(number)))?;
-    pass.output.end(0)
+    pass.end()
 }
 
 /// A hash of the names, owners, modes, extended attributes and contents in a directory.
@@ -82,7 +83,25 @@ struct SnapshotPass<'a> {
     last_number: u64,
 }
 
-impl SnapshotPass<'_> {
+impl<'a> SnapshotPass<'a> {
+    fn new(send: &'a mut dyn FnMut(TreePiece) -> bool) -> Self {
+        Self { output: PieceBuffer::new(send), store: HashMap::new(), last_number: 0 }
+    }
+
+    fn end(mut self) -> Result<(), Error> {
+        self.store.into_values().try_for_each(|number| self.output.push(Kind::Forget(number)))?;
+        self.output.end(0)
+    }
+
+    /// Removes a file from the store, unless it has further names.
+    fn release(&mut self, file: &Pinned, number: u64) -> Result<(), Error> {
+        if file.metadata.nlink() > 1 {
+            return Ok(());
+        }
+        self.store.remove(&identity(file));
+        self.output.push(Kind::Forget(number))
+    }
+
     /// Puts the affected files of a directory into the store. `new`: that directory, if it is still there.
     fn recall(&mut self, old: &Pinned, new: Option<&Pinned>, changes: ChangesAt<'_>, path: &Path) -> Result<(), Error> {
         for name in names(old, new, changes, path)? {
@@ -133,10 +152,7 @@ impl SnapshotPass<'_> {
                     if kept.is_none() {
                         self.output.push(Kind::Link(NamedFile { name: bytes(&name), number }))?;
                     }
-                    if now.metadata.nlink() == 1 {
-                        self.store.remove(&identity(&now));
-                        self.output.push(Kind::Forget(number))?;
-                    }
+                    self.release(&now, number)?;
                 }
             }
         }

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use skep_client::Client;
 use skep_common::Hinted;
-use skep_model::recovery::{RecoveryPlan, RecoveryRequest, RepositoryAccess};
+use skep_model::recovery::{RecoveredCopy, RecoveryPlan, RecoveryRequest, RepositoryAccess};
 use skep_model::swarm::Restored;
 
-use crate::ui::backups::{LOSS, plan_recovery, recover};
+use crate::ui::backups::{LOSS, print_plan, read_plan, start_recovery};
 use crate::ui::bars::Bars;
-use crate::ui::moves::{named, persistently, wait_for_services};
+use crate::ui::moves::{await_volumes, named, persistently, wait_for_services};
 use crate::ui::output::{line, warning};
 use crate::ui::prompt;
 
@@ -28,43 +28,62 @@ pub(super) async fn recover_all(
     yes: bool,
 ) -> Result<()> {
     let request = RecoveryRequest { repository: Some(repository), ..RecoveryRequest::default() };
-    // Directories and the volumes of single replicas or global services can't follow a service to another node.
-    let (mut failed, names): (Vec<_>, Vec<_>) =
-        restored.lost_volumes.iter().cloned().partition(|volume| volume.contains(':'));
-    for (id, (_, name)) in failed.iter().filter_map(|id| Some((id, id.split_once(':')?))) {
-        if !name.starts_with('/') {
-            warning(&format!(
-                "volume {id} is not restored; a global service starts with an empty one. Stop the tasks that use \
-                 {name} on a node, and run: skep volume restore --force --node NODE --from {id} {name}"
-            ));
-        }
-    }
-    await_loss(client, &names).await?;
+    // Backups have no directories of nodes.
+    let (mut failed, ids): (Vec<_>, Vec<_>) = restored.lost_volumes.iter().cloned().partition(|id| id.contains(":/"));
+    await_loss(client, &ids).await?;
     let mut plans: Vec<(String, RecoveryPlan)> = Vec::new();
-    let mut fail = |name: String, error: anyhow::Error| {
+    let mut fail = |id: String, error: anyhow::Error| {
         warning(&format!("{error:#}"));
-        failed.push(name);
+        failed.push(id);
     };
-    for name in names {
-        if plans.iter().flat_map(|(_, plan)| &plan.copies).all(|copy| copy.volume != name) {
-            match plan_recovery(client, &name, &request).await {
-                Ok(plan) => plans.push((name, plan)),
-                Err(error) => fail(name, error),
+    for id in ids {
+        if plans.iter().flat_map(|(_, plan)| &plan.copies).all(|copy| copy.volume != id) {
+            match plan_beside(client, &id, &request, &plans).await {
+                Ok(plan) => plans.push((id, plan)),
+                Err(error) => fail(id, error),
             }
         }
     }
     if !plans.is_empty() && !yes && !prompt::confirmed(LOSS)? {
         bail!(Hinted::new("the swarm is restored without its volumes", BY_HAND));
     }
-    for (name, plan) in plans {
-        recover(client, &name, &request, &plan).await.unwrap_or_else(|error| fail(name, error));
+    for (id, plan) in plans {
+        restore(client, &id, &request, &plan).await.unwrap_or_else(|error| fail(id, error));
     }
     ensure!(failed.is_empty(), Hinted::new(format!("the swarm is restored without {}", named(&failed)), BY_HAND));
     let node = client.nodes().get(&restored.node_id).await?;
     // A forecast changes nothing, and has the shortfalls of all services.
     wait_for_services(async || Ok(persistently(|| client.nodes().forecast_drain(&node, &[])).await?.shortfalls))
         .await?;
-    line("The services run. Unless this is a test restore, resume its backups: skep swarm backups enable")
+    line("The services run. Unless this is a test restore, resume its backups: skep backup enable")
+}
+
+/// Prints and returns the plan for a volume, unless an earlier plan takes one of its names on the same node. The
+/// replicas of a service have volumes with one name, so each needs a node of its own.
+async fn plan_beside(
+    client: &Client,
+    id: &str,
+    request: &RecoveryRequest,
+    earlier: &[(String, RecoveryPlan)],
+) -> Result<RecoveryPlan> {
+    let plan = read_plan(client, id, request).await?;
+    let name = |copy: &RecoveredCopy| copy.volume.rsplit(':').next().map(str::to_owned);
+    let mut taken =
+        earlier.iter().filter(|(_, other)| other.node_id == plan.node_id).flat_map(|(_, other)| &other.copies);
+    if let Some(other) = taken.find(|other| plan.copies.iter().any(|copy| name(copy) == name(other))) {
+        let message =
+            format!("volume {id} needs another node, because {} takes its name on {}", other.volume, plan.node);
+        bail!(Hinted::new(message, format!("join another node, and run: skep volume recover {id}")));
+    }
+    print_plan(&plan)?;
+    Ok(plan)
+}
+
+async fn restore(client: &Client, id: &str, request: &RecoveryRequest, plan: &RecoveryPlan) -> Result<()> {
+    for started in start_recovery(client, id, request, plan).await? {
+        await_volumes(client, &started).await?;
+    }
+    Ok(())
 }
 
 /// Waits until the managers count these volumes as lost. The recovery of any other one says why it is not.

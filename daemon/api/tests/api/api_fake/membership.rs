@@ -127,10 +127,6 @@ impl Cluster for Membership {
         unsupported()
     }
 
-    fn backup(&self, _: String) -> BoxFuture<'_, Result<Vec<u8>, ApiError>> {
-        unsupported()
-    }
-
     fn restore(&self, _: Restore) -> BoxFuture<'_, Result<Restored, ApiError>> {
         unsupported()
     }

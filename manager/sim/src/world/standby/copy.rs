@@ -14,7 +14,7 @@ use crate::world::disk::{Disk, Error, VolumeCopy};
 /// A standby copy on the disk.
 #[derive(Debug, Clone, Default)]
 pub(in crate::world) struct StoredStandby {
-    pub(super) volumes: BTreeMap<String, VolumeCopy>,
+    pub(in crate::world) volumes: BTreeMap<String, VolumeCopy>,
     /// When the standby has asked for the snapshot, by its wall clock.
     content: Option<UnixTime>,
     last_grant: Option<UnixTime>,
@@ -93,7 +93,7 @@ fn take_snapshot(id: &str, primary: &NodeMachine, now: UnixTime) -> Result<SentS
     let copy = |name: &String| {
         let claim = primary.assignment.volumes.iter().find(|claim| claim.name == *name && claim.named)?;
         let mut copy = primary.disk.volumes.get(name).filter(|volume| admits(claim, volume.data_version))?.clone();
-        (copy.subvolume, copy.data_version, copy.lease) = (id.to_owned(), None, None);
+        (copy.subvolume, copy.lease, copy.current_at) = (id.to_owned(), None, now);
         Some((name.clone(), copy))
     };
     let volumes = orders.find(|order| order.id == id).and_then(|order| order.volumes.iter().map(copy).collect());

@@ -10,7 +10,7 @@ use skep_lifecycle::standby::{LEASE, LeaseChange, RENEWAL_INTERVAL, lease_change
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{LostWrites, StandbyFacts, StandbyOrder, StandbyOrders, StandbyReport};
 
-use super::disk::{Disk, Error};
+use super::disk::{Disk, VolumeCopy, versions};
 use super::machine::Daemon;
 use super::{End, NodeMachine, TaskProcess};
 use copy::IncomingCopy;
@@ -75,14 +75,7 @@ fn displace_superseded(machine: &mut NodeMachine, processes: &[TaskProcess], now
     if names.is_empty() {
         machine.standby.rename_end = None;
     } else if now >= *machine.standby.rename_end.get_or_insert(now + RENAME_TIME) {
-        names.iter().for_each(|name| displace(&mut machine.disk, name));
-    }
-}
-
-fn displace(disk: &mut Disk, name: &str) {
-    if let Some(mut former) = disk.volumes.remove(name) {
-        (former.data_version, former.lease) = (None, None);
-        disk.volumes.insert(format!("{name}-former"), former);
+        names.iter().for_each(|name| machine.disk.displace(name));
     }
 }
 
@@ -155,14 +148,9 @@ pub(super) fn lost_writes(machine: &NodeMachine, id: &str, now: UnixTime) -> Opt
     machine.standby.copies.get(id)?.ledger.lost_writes(incoming_order(machine, id)?, machine.clock.moment(now))
 }
 
-pub(super) fn promote(id: &str, name: &str, disk: &mut Disk) -> Result<(), Error> {
-    if disk.volumes.get(name).is_none_or(|volume| volume.subvolume != id) {
-        let copy = disk.standbys.get_mut(id).and_then(|stored| stored.volumes.remove(name)).ok_or(Error::NoVolume)?;
-        displace(disk, name);
-        disk.retained.remove(name);
-        disk.volumes.insert(name.to_owned(), copy);
-    }
-    Ok(())
+/// Removes a volume from a standby copy, to make it the primary.
+pub(super) fn take_copy(id: &str, name: &str, disk: &mut Disk) -> Option<VolumeCopy> {
+    disk.standbys.get_mut(id)?.volumes.remove(name)
 }
 
 pub(super) fn facts(machine: &NodeMachine, now: UnixTime) -> Option<StandbyFacts> {
@@ -172,7 +160,10 @@ pub(super) fn facts(machine: &NodeMachine, now: UnixTime) -> Option<StandbyFacts
     let report = |order: &StandbyOrder| {
         let copy = machine.standby.copies.get(&order.id)?;
         let missing_image = order.images.iter().find_map(|spec| machine.disk.missing_image(&spec.image, now));
-        Some(StandbyReport { missing_image, ..copy.ledger.report(order, &copy.error, machine.clock.moment(now)) })
+        let mut ledger = copy.ledger.clone();
+        ledger.versions =
+            machine.disk.standbys.get(&order.id).map(|stored| versions(&stored.volumes)).unwrap_or_default();
+        Some(StandbyReport { missing_image, ..ledger.report(order, &copy.error, machine.clock.moment(now)) })
     };
     let unanswered = machine.standby.renewals.iter().filter(|(_, renewal)| renewal.complains);
     Some(StandbyFacts {

@@ -182,6 +182,13 @@ impl<'a> WrittenDatabase<'a> {
         Ok(())
     }
 
+    /// Makes [`WrittenDatabase::verify`] refuse that the last failover has lost rows from before a time.
+    pub(super) fn limit_last_loss(&mut self, earliest: SystemTime) -> Result<()> {
+        let loss = self.losses.last_mut().context("there was no failover")?;
+        loss.start = loss.start.max(earliest.duration_since(UNIX_EPOCH)?.as_secs_f64());
+        Ok(())
+    }
+
     fn acknowledged(&self) -> Result<Vec<AcknowledgedRow>> {
         // The uptime is rounded down to 10 ms.
         let uptime = Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime))?;

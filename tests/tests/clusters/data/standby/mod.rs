@@ -1,12 +1,18 @@
 //! Databases survive their node. `make bench PART=standby` measures the times.
 
 mod databases;
+mod files;
+mod random;
 mod restricted;
+mod resync;
+mod space;
 
 use std::fs;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
+use skep_tests::status::findings;
 use skep_tests::{Cluster, has_btrfs};
 
 use databases::{POSTGRESQL, SQLITE, WrittenDatabase, build, patiently, skep};
@@ -14,6 +20,8 @@ use databases::{POSTGRESQL, SQLITE, WrittenDatabase, build, patiently, skep};
 const AUTO: &str = ",volume-label=skep.volume.standby=auto";
 /// Longer than a lease, in seconds.
 const BEYOND_LEASE: f64 = 17.0;
+/// While the status is healthy, the standby has all writes that are older than this.
+const MAX_LOSS: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -25,12 +33,16 @@ enum Fault {
     FrozenPartition,
     /// These are stopped, and the kernel still answers.
     Frozen,
+    /// Only the daemon is stopped.
+    HangingDaemon,
     /// The disk fills up, and then the power fails.
     FullDisk,
     /// The disk returns I/O errors, and the daemon runs on.
     FailedDisk,
     /// Each write waits, and the daemon runs on.
     HangingDisk,
+    /// Only the btrfs image refuses writes, so btrfs turns read-only.
+    ReadOnlyPool,
 }
 
 /// `None`: this machine has no btrfs.
@@ -57,8 +69,17 @@ fn in_volumes(cluster: &Cluster, node: &str, command: &str) -> Result<()> {
     Ok(())
 }
 
+/// Waits until the status names no problem but earlier failovers. Returns when it was asked.
+fn await_healthy_status(cluster: &Cluster) -> Result<SystemTime> {
+    patiently("a healthy status", || {
+        let (asked_at, found) = (SystemTime::now(), findings(&cluster.lab, "n1")?);
+        ensure!(found.iter().all(|finding| finding.kind == "failed-over"), "{found:?}");
+        Ok(asked_at)
+    })
+}
+
 /// Lets the node of some databases fail, waits until they work elsewhere, repairs the node, and checks them.
-/// `meanwhile` gets a node that works.
+/// The fault begins while the status is healthy. `meanwhile` gets the standby of the first database.
 fn fail_over(
     cluster: &Cluster,
     databases: &mut [&mut WrittenDatabase<'_>],
@@ -66,6 +87,8 @@ fn fail_over(
     meanwhile: impl FnOnce(&str) -> Result<()>,
 ) -> Result<()> {
     let (lab, [victim, other]) = (&cluster.lab, databases[0].await_protection()?);
+    databases[1..].iter().try_for_each(|database| database.await_protection().map(drop))?;
+    let healthy_at = await_healthy_status(cluster)?;
     if matches!(fault, Fault::Frozen | Fault::FrozenPartition) {
         freeze(cluster, &victim, true)?;
     }
@@ -74,6 +97,8 @@ fn fail_over(
         Fault::PowerFailure => lab.cut_power(&victim)?,
         Fault::Partition | Fault::FrozenPartition => drop(lab.partition(std::slice::from_ref(&victim))?),
         Fault::Frozen => {}
+        Fault::HangingDaemon => lab.pause_daemon(&victim, true)?,
+        Fault::ReadOnlyPool => in_volumes(cluster, &victim, "chattr +i .pool.btrfs")?,
         Fault::FailedDisk => lab.fail_disk(&victim)?,
         Fault::HangingDisk => lab.hang_disk(&victim)?,
         Fault::FullDisk => {
@@ -85,6 +110,7 @@ fn fail_over(
     meanwhile(&other)?;
     for database in databases.iter_mut() {
         patiently("the failover", || database.note_failover(&other, &victim))?;
+        database.limit_last_loss(healthy_at - MAX_LOSS)?;
         database.await_writes()?;
     }
     match fault {
@@ -92,6 +118,11 @@ fn fail_over(
         Fault::FullDisk => lab.restart(&victim).and_then(|()| lab.free_disk(&victim))?,
         Fault::FailedDisk => lab.kill(&victim).and_then(|()| lab.restart(&victim))?,
         Fault::HangingDisk => lab.resume_disk(&victim)?,
+        Fault::ReadOnlyPool => {
+            in_volumes(cluster, &victim, "chattr -i .pool.btrfs")?;
+            lab.kill(&victim).and_then(|()| lab.restart(&victim))?;
+        }
+        Fault::HangingDaemon => lab.pause_daemon(&victim, false)?,
         Fault::Partition => drop(lab.heal()?),
         Fault::Frozen | Fault::FrozenPartition => {
             freeze(cluster, &victim, false).and_then(|()| lab.heal().map(drop))?
@@ -182,13 +213,6 @@ fn a_volume_gets_a_standby_needs_neither_that_nor_a_quorum_and_loses_it_again() 
 }
 
 mod long {
-    use std::time::Duration;
-
-    use rand::rngs::StdRng;
-    use rand::seq::IndexedRandom as _;
-    use rand::{RngExt as _, SeedableRng as _};
-
-    use super::databases::{MARIADB, Product};
     use super::*;
 
     #[test]
@@ -228,7 +252,7 @@ mod long {
             return Ok(());
         }
         let mut database = WrittenDatabase::create(&cluster, "sqlite", "db", AUTO, 0.1)?;
-        for fault in [Fault::FailedDisk, Fault::HangingDisk] {
+        for fault in [Fault::FailedDisk, Fault::HangingDisk, Fault::ReadOnlyPool] {
             fail_over(&cluster, &mut [&mut database], fault, |_| Ok(()))?;
         }
         cluster.down()
@@ -288,75 +312,5 @@ mod long {
         lab.pause_daemon(manager, false)?;
         ensure!(database.runs()? == 1, "the task was interrupted");
         cluster.down()
-    }
-
-    /// `make failovers` sets the variables.
-    fn variable(name: &str, default: u64) -> u64 {
-        std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
-    }
-
-    #[test]
-    #[ignore = "long: make test-full"]
-    fn databases_survive_random_faults() -> Result<()> {
-        let Some(cluster) = cluster("failovers", 8 << 30)? else { return Ok(()) };
-        let quick = [Fault::PowerFailure, Fault::Partition, Fault::FrozenPartition, Fault::FullDisk];
-        let faults =
-            [&quick.repeat(3)[..], &[Fault::FailedDisk, Fault::HangingDisk].repeat(3), &[Fault::Frozen]].concat();
-        survive(&cluster, &[POSTGRESQL, MARIADB, SQLITE], &faults, variable("SKEP_FAILOVERS", 12))?;
-        cluster.down()
-    }
-
-    /// Each machine has a kernel and a page cache of its own, and mounts its pool after a real boot.
-    #[test]
-    #[ignore = "long: make test-full"]
-    fn databases_survive_their_virtual_machines() -> Result<()> {
-        if !crate::machines::is_possible() {
-            return Ok(());
-        }
-        // The larger databases need the optimised binary.
-        let products = if std::env::var_os("SKEP_TESTED").is_some() { &[POSTGRESQL, MARIADB][..] } else { &[] };
-        let cluster = Cluster::of_virtual_machines("standby-vm", 3, 3)?;
-        let faults = [Fault::PowerFailure, Fault::PowerFailure, Fault::Partition];
-        survive(&cluster, &[products, &[SQLITE]].concat(), &faults, variable("SKEP_FAILOVERS", 1))?;
-        cluster.down()
-    }
-
-    /// Lets the nodes of databases fail, until there were this many failovers.
-    fn survive(cluster: &Cluster, products: &[Product], faults: &[Fault], wanted: u64) -> Result<()> {
-        let (mut random, mut databases) = (StdRng::seed_from_u64(variable("SKEP_SEED", 1)), Vec::new());
-        for product @ (image, _) in products {
-            if !build(cluster, *product)? {
-                return Ok(());
-            }
-            for copy in 0..wanted.div_ceil(40).min(5) {
-                databases.push(WrittenDatabase::create(cluster, image, &format!("{image}{copy}"), AUTO, 0.5)?);
-            }
-        }
-        let (mut done, mut rounds) = (0, 0);
-        while done < wanted {
-            let primaries = databases
-                .iter()
-                .map(|database| Ok(database.await_protection()?[0].clone()))
-                .collect::<Result<Vec<_>>>()?;
-            let victim = primaries.choose(&mut random).context("no database")?;
-            let hit = databases.iter_mut().zip(&primaries).filter(|(_, primary)| *primary == victim);
-            let mut hit: Vec<_> = hit.map(|(database, _)| database).collect();
-            let fault = *faults.choose(&mut random).context("no fault")?;
-            let leader_dies = random.random_bool(0.5).then(|| Duration::from_millis(random.random_range(0..20_000)));
-            fail_over(cluster, &mut hit, fault, |asked| {
-                let Some(moment) = leader_dies else { return Ok(()) };
-                std::thread::sleep(moment);
-                let leader = patiently("a leader", || cluster.leader(asked))?;
-                cluster.lab.restart(if leader == *victim { asked } else { &leader })
-            })?;
-            (done, rounds) = (done + hit.len() as u64, rounds + 1);
-            if fault == Fault::PowerFailure {
-                databases.iter_mut().try_for_each(|database| database.relay_rows(victim))?;
-            }
-            eprintln!(
-                "{done} failovers in {rounds} faults: {fault:?} of {victim}; leader killed after {leader_dies:?}"
-            );
-        }
-        databases.iter().try_for_each(WrittenDatabase::verify)
     }
 }

@@ -147,7 +147,7 @@ fn walk(cluster: &Cluster, token: &str, rights: &str, [own, foreign]: &[Referenc
         let would_change = has(right) && (method == "DELETE" || right == "swarm");
         let object = own.for_path(path).next().filter(|_| !would_change);
         // These need no body, or ask a registry.
-        if has("swarm") && ["/swarm/leave", "/swarm/backup", "/images/search"].contains(&path) {
+        if has("swarm") && ["/swarm/leave", "/images/search"].contains(&path) {
             continue;
         }
         let other = if path.starts_with("/nodes") && !would_change { "n2" } else { "shop_none" };

@@ -23,6 +23,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
             removed: vec![error()],
             partial: false,
             retained: [(error(), i64::MAX)].into(),
+            retained_versions: [(error(), extreme.data_version.unwrap_or_default())].into(),
             left: [(error(), error())].into(),
             incomplete: vec![error()],
             free_bytes: Some(u64::MAX),

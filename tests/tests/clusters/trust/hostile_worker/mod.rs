@@ -373,7 +373,7 @@ fn the_terminal_gets_no_control_characters(scene: &Scene) -> Result<()> {
         (Some(Reply::of(200, "", &container)), &["container inspect --format {{.Name}} own.1"]),
         (Some(Reply::of(200, "", json!([container]))), &["ps --filter scope=swarm"]),
         (Some(Reply::of(200, "", processes)), &["top own.1", "upgrade --plan"]),
-        (Some(Reply::of(200, "", json!({ "error": text() }))), &["volume backup a --node n3"]),
+        (Some(Reply::of(200, "", json!({ "error": text() }))), &["backup create a --node n3"]),
         // The call fails with a gRPC error.
         (None, &["kill own.1"]),
     ] {
@@ -497,7 +497,7 @@ fn calls_affect_only_the_own_node(scene: &Scene) -> Result<()> {
                 .is_ok(),
             images.find_image(v1::FindImageRequest { name: "whoami".into() }).await.is_ok(),
             volumes.copy_volume(futures::stream::iter([copy])).await.is_ok(),
-            volumes.copy_snapshot(v1::SnapshotRequest::default()).await.is_ok(),
+            volumes.copy_snapshot(futures::stream::iter([v1::SnapshotRequest::default()])).await.is_ok(),
             volumes.hash_snapshot(v1::SnapshotRequest::default()).await.is_ok(),
             leases.vote(v1::FloatingVoteRequest { version: u64::MAX, ..Default::default() }).await.is_ok(),
             volumes.renew_lease(v1::LeaseRequest::default()).await.is_ok(),
@@ -711,7 +711,7 @@ fn a_host_name_of_two_nodes_is_an_error() -> Result<()> {
         "volume rm n2/data",
         "volume ls --filter node=n2",
         "volume prune --all --force --filter node=n2",
-        "volume backup data --node n2",
+        "backup create data --node n2",
         "exec n2/web true",
         "ps --filter node=n2",
         "node update --availability drain n2",

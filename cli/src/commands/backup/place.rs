@@ -8,50 +8,56 @@ use skep_model::volume::{SwarmVolume, VolumeState};
 /// without their answer.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NamedCopy<'a> {
-    /// `None`: the user has named no node, so it is the one that the command talks to.
+    /// `None`: the node that the command talks to.
     pub(super) node: Option<&'a str>,
     pub(super) name: &'a str,
 }
 
-impl NamedCopy<'_> {
+impl<'a> NamedCopy<'a> {
     fn is(self, volume: &SwarmVolume) -> bool {
         volume.name == self.name
             && volume.state != VolumeState::Retained
             && self.node.map_or(volume.is_here, |node| volume.node == node || volume.node_id == node)
     }
 
-    /// The volume with this name that services follow.
-    fn followed(self, known: &[SwarmVolume]) -> Option<&SwarmVolume> {
+    /// The volumes with this name that services follow: one, or one for each replica or node.
+    fn followed(self, known: &[SwarmVolume]) -> Vec<&SwarmVolume> {
         let is_followed = |state| matches!(state, VolumeState::Ready | VolumeState::Moving | VolumeState::Missing);
-        known.iter().find(|volume| volume.name == self.name && is_followed(volume.state))
+        known.iter().filter(|volume| volume.name == self.name && is_followed(volume.state)).collect()
     }
 
-    /// Refuses a command without a node if services use the volume of another one.
-    pub(super) fn require_meant(self, known: &[SwarmVolume]) -> Result<(), Hinted> {
-        let other = self.followed(known).filter(|volume| self.node.is_none() && !self.is(volume));
-        let Some(SwarmVolume { name, node, state, needs_recovery, .. }) = other else { return Ok(()) };
-        Err(match state {
-            _ if *needs_recovery => Hinted::new(
+    /// Whether the user has named no node, and the volume is lost.
+    pub(super) fn needs_recovery(self, known: &[SwarmVolume]) -> bool {
+        self.node.is_none() && matches!(self.followed(known)[..], [volume] if volume.needs_recovery)
+    }
+
+    /// The copy that services use, unless the user has named a node.
+    pub(super) fn located(self, known: &'a [SwarmVolume]) -> Result<Self, Hinted> {
+        let (name, followed) = (self.name, self.followed(known));
+        if self.node.is_some() || followed.iter().any(|volume| volume.is_here) {
+            return Ok(self);
+        }
+        match followed[..] {
+            [] => Ok(self),
+            [SwarmVolume { node, needs_recovery: true, .. }] => Err(Hinted::new(
                 format!("volume {name} belongs to node {node}, and is not available"),
                 format!("name a node with --node, or continue with the newest copy: skep volume recover {name}"),
-            ),
-            VolumeState::Missing => {
-                Hinted::new(format!("volume {name} belongs to node {node}, and is missing"), "name a node with --node")
+            )),
+            [volume] => Ok(Self { node: Some(&volume.node_id), name }),
+            _ => {
+                let nodes = followed.iter().map(|volume| volume.node.as_str()).collect::<Vec<_>>().join(", ");
+                Err(Hinted::new(format!("several nodes have a volume {name} ({nodes})"), "choose one with --node"))
             }
-            _ => Hinted::new(
-                format!("volume {name} is on node {node}, and its services use no volume of this node"),
-                format!("add --node {node}, or name another node for a copy there"),
-            ),
-        })
+        }
     }
 
-    /// Refuses a restore that services would not see, unless the user has asked for such a copy.
-    pub(super) fn check_restore(self, known: &[SwarmVolume]) -> Result<(), Hinted> {
-        if self.followed(known).is_some_and(|volume| volume.state == VolumeState::Moving) {
+    /// A move would not take what a restore writes.
+    pub(super) fn require_not_moving(self, known: &[SwarmVolume]) -> Result<(), Hinted> {
+        if self.followed(known).iter().any(|volume| volume.state == VolumeState::Moving) {
             let hint = format!("wait for that, or end it: skep volume move --cancel {}", self.name);
             return Err(Hinted::new(format!("volume {} is being moved", self.name), hint));
         }
-        self.require_meant(known)
+        Ok(())
     }
 
     /// Why services may not see what a restore has written. `is_unclaimed`: its node does not know of services that
@@ -59,7 +65,8 @@ impl NamedCopy<'_> {
     pub(super) fn doubt(self, known: &[SwarmVolume], is_unclaimed: bool) -> Option<Hinted> {
         let (name, own) = (self.name, known.iter().find(|volume| self.is(volume)));
         let node = own.map(|own| own.node.as_str()).or(self.node).unwrap_or("NODE");
-        let other = self.followed(known).filter(|volume| !self.is(volume));
+        let followed = self.followed(known);
+        let other = followed.first().filter(|_| !followed.iter().any(|volume| self.is(volume)));
         let force = if other.is_some_and(|other| other.state != VolumeState::Missing) { " --force" } else { "" };
         let adopt = format!("to use this copy: skep volume move --adopt{force} {name} {node}");
         if let Some(other) = other {
@@ -95,10 +102,12 @@ mod tests {
             (&[], None, true, "copied"),
             (&[("n1", Local)], None, true, "restored"),
             (&[("n1", Ready)], None, false, "restored"),
-            (&[("n2", Ready)], None, true, "refused"),
+            (&[("n2", Ready)], None, false, "restored on n2"),
+            (&[("n2", Ready), ("n3", Ready)], None, false, "refused"),
+            (&[("n2", Ready), ("n1", Ready)], None, false, "restored"),
             (&[("n2", Ready)], Some("n2"), false, "restored"),
             (&[("n2", Ready), ("n3", VolumeState::Copy)], Some("n3"), true, "copied"),
-            (&[("n2", Missing)], None, true, "refused"),
+            (&[("n2", Missing)], None, true, "recovered"),
             (&[("n2", Missing)], Some("n2"), false, "restored"),
             (&[("n2", Missing)], Some("n3"), true, "copied"),
             (&[("n1", Moving)], None, false, "refused"),
@@ -107,16 +116,20 @@ mod tests {
             let volume = |&(node, state): &(&str, VolumeState)| SwarmVolume {
                 name: "data".into(),
                 node: node.into(),
+                node_id: node.into(),
                 is_here: node == "n1",
+                needs_recovery: state == Missing,
                 state,
                 ..SwarmVolume::default()
             };
             let known: Vec<SwarmVolume> = volumes.iter().map(volume).collect();
-            let copy = NamedCopy { node, name: "data" };
-            let result = match (copy.check_restore(&known), copy.doubt(&known, is_unclaimed)) {
-                (Err(_), _) => "refused",
-                (Ok(()), Some(_)) => "copied",
-                (Ok(()), None) => "restored",
+            let named = NamedCopy { node, name: "data" };
+            let result = match named.require_not_moving(&known).and_then(|()| named.located(&known)) {
+                _ if named.needs_recovery(&known) => "recovered".to_owned(),
+                Err(_) => "refused".to_owned(),
+                Ok(copy) if copy.doubt(&known, is_unclaimed).is_some() => "copied".to_owned(),
+                Ok(NamedCopy { node: Some(found), .. }) if node.is_none() => format!("restored on {found}"),
+                Ok(_) => "restored".to_owned(),
             };
             assert_eq!(result, expected, "{volumes:?}, {node:?}");
         }
