@@ -63,7 +63,14 @@ pub(super) fn follow(state: &State, volume: &mut Volume, copy: Option<&VolumeFac
 /// new repository where it lacks the disk of the old one.
 pub(super) fn record_backup(volume: &mut Volume, copy: &VolumeFacts) {
     let age = |backup: &OwnBackup| (backup.version.map(DataVersion::position), backup.started_ns);
-    let reported = copy.own_backup.clone().or_else(|| backup_of_earlier_version(copy));
+    // A later epoch would hide the backups of all following primaries.
+    let is_possible = |backup: &OwnBackup| {
+        backup
+            .version
+            .zip(volume.data_version)
+            .is_none_or(|(own, known)| own.identity == known.identity && own.epoch <= known.epoch)
+    };
+    let reported = copy.own_backup.clone().filter(is_possible).or_else(|| backup_of_earlier_version(copy));
     volume.own_backup = reported.into_iter().chain(volume.own_backup.take()).max_by_key(age);
 }
 

@@ -101,8 +101,8 @@ impl MoveStep<'_> {
             return Ok(self.to(self.in_phase(MovePhase::Cancelled)));
         }
         let is_within_node = record.source_node_id == record.target_node_id;
-        // Its data is newer than any copy. Within a node, the recovery itself may have created the volume.
-        if let Some(volume) = self.known.served_volume.clone().filter(|_| record.is_recovery && !is_within_node) {
+        // Its data is newer than any copy.
+        if let Some(volume) = self.known.served_volume.clone().filter(|_| record.is_recovery) {
             return Err(MoveFailure(MoveError::NotLost { volume, node: source.name.clone() }.to_string()));
         }
         let is_complete = target.report.completed_pass == record.pass;

@@ -68,7 +68,9 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
         for volume in active.volumes.iter().filter(|volume| volume.moving.as_ref() != Some(&next)) {
             draft.put_record(with_record(volume, &next));
         }
-        let leaves_lost_node = next.is_recovery && active.record.phase() != MovePhase::Switched;
+        // Before a standby takes over, the end of the lease has stopped them.
+        let leaves_lost_node =
+            next.is_recovery && next.standby_id.is_empty() && active.record.phase() != MovePhase::Switched;
         match next.phase() {
             MovePhase::Stopping => {
                 users.iter().for_each(|task| draft.dismiss(task, "its volume is moving to another node"))
@@ -95,12 +97,20 @@ fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> Mo
         source: party(&active.record.source_node_id),
         target: party(&active.record.target_node_id),
         is_source_healthy: primary::fault(state, &active.record.source_node_id, volumes).is_none(),
-        served_volume: active.volumes.iter().find(|one| volumes::is_served(state, one)).map(|one| one.id.clone()),
+        served_volume: active.volumes.iter().find(|one| is_back(state, one, active.record)).map(|one| one.id.clone()),
         has_all_volumes: active.volumes.len() == active.record.volumes.len(),
         user: users.first().map(|task| task.name.clone()),
         stop_grace: services.map(|service| defaults::stop_grace(&service)).max().unwrap_or_default(),
         is_listed: active.volumes.iter().all(|volume| is_listed(state, volume, active.record)),
     }
+}
+
+/// Whether a volume works again without its recovery. On the target itself, that says nothing for a global service,
+/// whose data comes from another node, nor for a volume with driver options, which the recovery fills in place.
+fn is_back(state: &State, volume: &Volume, record: &VolumeMove) -> bool {
+    let has_options = || volumes::copy_on(state, &volume.node_id, volume.name()).is_some_and(|copy| !copy.is_plain);
+    let is_expected = volume.node_id == record.target_node_id && (volumes::is_of_global(volume) || has_options());
+    !is_expected && volumes::is_served(state, volume)
 }
 
 /// Whether the node of a volume reports it. Within a node, the report of the former copy does not count.

@@ -26,6 +26,8 @@ pub enum MoveMode {
     Adopt,
     /// It has the data already, and the user accepts that newer data is left behind.
     ForcedAdopt,
+    /// Like [`Self::ForcedAdopt`], but it fails if the volume works again before the switch.
+    Recover,
 }
 
 /// The actions that start a move with the id `id`, and its record. If the volume is on its way to that node or has
@@ -42,7 +44,8 @@ pub fn start(
     now: UnixTime,
 ) -> Result<(Vec<Action>, VolumeMove), MoveError> {
     let adopt = mode != MoveMode::Copy;
-    let record = VolumeMove { adopt, ..new_record(id, target, now) };
+    let is_recovery = mode == MoveMode::Recover && volumes::has_catalogue(state);
+    let record = VolumeMove { adopt, is_recovery, ..new_record(id, target, now) };
     if let Some(running) = running_move(state, name) {
         let earlier = running.record;
         match (adopt, earlier.phase(), earlier.adopt) {

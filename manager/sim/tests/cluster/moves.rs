@@ -593,6 +593,10 @@ fn a_recovery_takes_the_newest_copy_whose_origin_is_known() {
         assert_eq!(planned.displaced.contains("data"), is_chosen, "{what}");
         assert!(planned.warnings.iter().any(|warning| warning.contains("origin is unknown")), "{:?}", planned.warnings);
     }
+    // A snapshot that claims more than the primary has reported does not beat a copy that is as new as that.
+    let own_backup = Some(OwnBackup { target: "/backup".into(), started_ns: 1, version: Some(version(1, 1, 4)) });
+    w.must(vec![Action::put(Volume { own_backup, ..stored(&w, "data") })]);
+    assert_eq!(snapshot_id(&plan(&w, Ok(Some(version(1, u64::MAX, 1)))).unwrap().choices["data"]), None);
     // A repository that can't be read counts only if it has something newer.
     plan(&w, Err("no answer")).unwrap();
     let own_backup = Some(OwnBackup { target: "/backup".into(), started_ns: 1, version: Some(version(1, 2, 1)) });

@@ -199,12 +199,17 @@ impl Volumes {
             fs::create_dir(&content).map_err(&failed)?;
             fill_durably(&content, fill, &failed)?;
         } else {
+            if !self.opened_by(name).is_empty() {
+                let message = format!("volume {name} has driver options and is in use, so it can't be replaced");
+                return Err(Error::conflict(message, "stop its tasks on this node, empty it, and try again"));
+            }
             if let VolumeSource::Directory(path) = VolumeSource::parse(&volume.options)? {
                 fs::create_dir_all(path).map_err(&failed)?;
             }
             let (labels, options) = (volume.labels.clone(), volume.options.clone());
             self.insert(NewVolume { name: name.clone(), labels, options, ..NewVolume::default() })?;
             self.open_content(name)?.replace(false, || Ok(()), fill)?;
+            // A complete copy without content counts as installed.
             self.begin_conversion(name, None)?;
         }
         self.complete_incoming(name, move_id)

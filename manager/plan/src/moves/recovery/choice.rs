@@ -113,7 +113,7 @@ impl<'a> Candidates<'a> {
     /// The newest copy that can be used. `None`: the volume begins empty.
     fn newest(&self, warnings: &mut Vec<String>) -> Result<Option<VolumeCopy>, Hinted> {
         let (state, volume, id) = (self.state, self.volume, &self.volume.id);
-        let best = self.copies.iter().find(|copy| copy.is_verified() && copy.is_available(state, volume));
+        let best = self.best();
         let is_excluded = swarm_backups::is_excluded(state, volume);
         let offer = self.better_offer(best);
         warnings.extend(self.check_own_backup(best)?);
@@ -129,6 +129,20 @@ impl<'a> Candidates<'a> {
         }
         warnings.extend(offer);
         Ok(best.cloned())
+    }
+
+    /// Whoever writes or lists the volume's own repository could invent a version. So against a copy on a node, a
+    /// snapshot from there counts only up to the last version that the primary has reported.
+    fn best(&self) -> Option<&VolumeCopy> {
+        let (state, volume) = (self.state, self.volume);
+        let mut usable = self.copies.iter().filter(|copy| copy.is_verified() && copy.is_available(state, volume));
+        let first = usable.next()?;
+        let of_swarm = volume.swarm_backup.as_ref().map(|recorded| recorded.snapshot.as_str());
+        let is_from_own_repository = snapshot_id(first).is_some_and(|id| Some(id) != of_swarm);
+        let reported = volume.own_backup.as_ref().and_then(|backup| backup.version).or(volume.data_version);
+        let Some(limit) = reported.filter(|_| is_from_own_repository) else { return Some(first) };
+        let reaches_limit = |copy: &&VolumeCopy| copy.version.is_some_and(|own| own.position() >= limit.position());
+        usable.filter(|copy| copy.node_id().is_some()).find(reaches_limit).or(Some(first))
     }
 
     /// Fails if the repository in the volume's labels can't be read, and has a newer backup. Returns a warning.
@@ -177,8 +191,8 @@ impl<'a> Candidates<'a> {
         let time = utc(copy.content_ns);
         Some(match &copy.place {
             Place::Repository { snapshot, .. } => format!(
-                "the repository has a snapshot dated {time}, but the managers can't tell that it is a backup of this \
-                 volume; to use it: skep volume recover --snapshot {snapshot:.8} {id}"
+                "the repository has a snapshot dated {time}, but the managers can't confirm that it has the newest \
+                 data; to use it: skep volume recover --snapshot {snapshot:.8} {id}"
             ),
             Place::Node(node_id, storage) => {
                 let node = node_name(state, node_id.as_str());

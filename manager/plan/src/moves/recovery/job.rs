@@ -39,7 +39,7 @@ pub fn start(
             by_node.entry(volume.node_id.clone()).or_default().push(volume);
         } else if records.iter().all(|record| !record.volumes.contains(volume_id)) {
             let id = format!("{id}-{}", records.len());
-            let (adoption, record) = request::start(state, volume_id, target, MoveMode::ForcedAdopt, &id, now)?;
+            let (adoption, record) = request::start(state, volume_id, target, MoveMode::Recover, &id, now)?;
             actions.extend(adoption);
             records.push(record);
         }

@@ -162,7 +162,10 @@ impl<'a> LostVolumes<'a> {
             let (name, copy) = (volume.name(), choices[&volume.id].copy.as_ref());
             self.require_node(&node, volume, copy)?;
             if is_in_the_way(state, &node, name, copy) && displaced.insert(name.to_owned()) {
-                warnings.push(format!("node {place} has other data as {name}; it is kept as {name}-former-TIME"));
+                warnings.push(match volumes::copy_on(state, &node.id, name).is_some_and(|other| !other.is_plain) {
+                    true => format!("volume {name} of node {place} has driver options, so it must be empty and unused"),
+                    false => format!("node {place} has other data as {name}; it is kept as {name}-former-TIME"),
+                });
             }
         }
         let mut primaries = self.volumes.iter().filter_map(|volume| state.node(volume.node_id()));

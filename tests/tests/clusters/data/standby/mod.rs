@@ -268,7 +268,10 @@ mod long {
         let (lab, mut database) = (&cluster.lab, WrittenDatabase::create(&cluster, "sqlite", "db", AUTO, 0.1)?);
         let [drained, standby] = database.await_protection()?;
         skep(&cluster, &format!("node update --availability drain {drained}"))?;
-        patiently("the move", || Ok(ensure!(database.volume("n1")?["Node"] == standby)))?;
+        patiently("the move", || {
+            ensure!(database.volume("n1")?["Node"] == standby);
+            Ok(())
+        })?;
         database.verify()?;
         skep(&cluster, &format!("node update --availability active {drained}"))?;
 
