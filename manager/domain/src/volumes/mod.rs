@@ -54,7 +54,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_common::template;
-use skep_proto::v1::{ContainerSpec, MountType, MovePhase, NodeState, Task, Volume, VolumeKind, VolumeState};
+use skep_proto::v1::{ContainerSpec, MountType, NodeState, Task, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
 pub use affinity::{FirstPlacement, VolumeAffinity, awaits_failover, awaits_reports, has_data_outside, is_tied};
@@ -134,12 +134,7 @@ pub fn has_catalogue(state: &State) -> bool {
 
 /// Whether `skep volume recover` applies to a volume.
 pub fn needs_recovery(state: &State, volume: &Volume) -> bool {
-    // After the switch, a move can't fail any more.
-    let is_stuck = volume.moving.as_ref().is_some_and(|record| {
-        record.phase() == MovePhase::Switched
-            && !moves::report(state, &record.target_node_id, &record.id).error.is_empty()
-    });
-    volume.kind() != VolumeKind::Directory && (is_unavailable(state, volume) || is_stuck)
+    volume.kind() != VolumeKind::Directory && (is_unavailable(state, volume) || reports::is_stuck(state, volume))
 }
 
 /// Whether a volume is ready, moving or missing.

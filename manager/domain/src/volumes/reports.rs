@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skep_proto::id::NodeId;
-use skep_proto::v1::{Node, NodeVolumes, Volume, VolumeFacts, VolumeKind};
+use skep_proto::v1::{MovePhase, Node, NodeVolumes, Volume, VolumeFacts, VolumeKind};
 use skep_state::State;
 
 /// The nodes that report a volume with this name, by id.
@@ -46,4 +46,14 @@ pub fn is_absent(state: &State, volume: &Volume) -> bool {
 /// Whether the data of a volume is gone, or its node is.
 pub(super) fn is_lost(state: &State, volume: &Volume) -> bool {
     state.node(volume.node_id()).is_none() || volume.has_data && is_absent(state, volume)
+}
+
+/// Whether the target of a move reports that it can't install a volume. After the switch, the move can't fail any more.
+pub(super) fn is_stuck(state: &State, volume: &Volume) -> bool {
+    let Some(record) = volume.moving.as_ref().filter(|record| record.phase() == MovePhase::Switched) else {
+        return false;
+    };
+    let facts = state.node_facts(skep_proto::id::NodeFactsId::new(&record.target_node_id));
+    let mut reports = facts.iter().filter_map(|facts| facts.moves.as_ref()).flat_map(|moves| &moves.reports);
+    reports.any(|report| report.id == record.id && !report.error.is_empty())
 }

@@ -144,7 +144,8 @@ fn assert_on(w: &mut Stepper, node: &str, what: &str) {
 #[test]
 fn volumes_that_services_tie_together_move_as_one_and_only_two_nodes_know() {
     let mut w = world();
-    let backed_up = VolumeFacts { backup_ns: 9, ..with_files() };
+    let own_backup = Some(OwnBackup { target: "/backup".into(), started_ns: 9, version: None });
+    let backed_up = VolumeFacts { backup_ns: 9, own_backup, ..with_files() };
     change_facts(&mut w, "node0", |facts| {
         _ = facts.volumes.get_or_insert_default().present.insert("data".into(), backed_up)
     });

@@ -131,7 +131,7 @@ impl<'a> Candidates<'a> {
         Ok(best.cloned())
     }
 
-    /// Whoever writes or lists the volume's own repository could invent a version. So against a copy on a node, a
+    /// A node that writes or lists the volume's own repository could invent a version. So against a copy on a node, a
     /// snapshot from there counts only up to the last version that the primary has reported.
     fn best(&self) -> Option<&VolumeCopy> {
         let (state, volume) = (self.state, self.volume);

@@ -581,7 +581,8 @@ fn the_plan_for_backups_follows_the_services_the_user_and_the_volume() {
         });
     };
     let set = |world: &mut Stepper, node, backup_labels| {
-        report_volume(world, node, "data", VolumeFacts { backup_labels, backup_ns: 1, ..VolumeFacts::default() })
+        let backup_ns = world.now;
+        report_volume(world, node, "data", VolumeFacts { backup_labels, backup_ns, ..VolumeFacts::default() })
     };
     let ordered = |world: &mut Stepper, node: &str| {
         world.rest(3);
