@@ -96,7 +96,7 @@ pub(crate) fn task_for_exec(node: &Node, service_name: &str) -> Option<Result<St
     let state = node.manager()?.store().view().state;
     let tasks = state.tasks_of_service(state.service_named(service_name)?.id());
     let running = tasks.filter(|task| task.in_service() && task.observed() == TaskState::Running);
-    Some(skep_admission::access::task_for_exec(running).map(|task| task.name.clone()).ok_or_else(|| {
+    Some(skep_admission::access::task_for_exec(&state, running).map(|task| task.name.clone()).ok_or_else(|| {
         let name = service_name;
         let hint = format!("see why: skep service ps {name}; or use a new task: skep service run {name} -- COMMAND");
         ApiError::conflict(Hinted::new(format!("service {name} has no running task"), hint))

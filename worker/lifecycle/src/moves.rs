@@ -77,7 +77,7 @@ pub enum Incoming {
     Incomplete,
     /// It is on disk.
     Complete,
-    /// It was complete, and has become the volume.
+    /// It has become the volume. A copy that the node already had, or that is filled in place, is marked like this, too.
     Installed,
 }
 
@@ -115,8 +115,12 @@ pub enum InstallStep<'a> {
     Promote,
     /// The incoming copy becomes the volume.
     TakeIncoming,
-    /// The volume with this name is renamed.
+    /// The volume with this name is marked as [`Incoming::Installed`], and then renamed.
     TakeFormer(&'a str),
+    /// The same for the retained copy.
+    TakeRetained,
+    /// The chosen copy was removed after its preparation. Other data with its name must not take its place.
+    Fail,
     /// The volume stays. If there is none, the retained copy becomes it.
     TakeExisting,
 }
@@ -135,8 +139,13 @@ pub fn install_step<'a>(order: &MoveOrder, volume: &'a MovedVolume, copies: &Loc
             (has_data && copies.incoming == Incoming::Complete, InstallStep::TakeIncoming)
         }
         Some(Source::Volume(name)) if copies.has_former => (has_data, InstallStep::TakeFormer(name)),
-        Some(Source::Retained(_)) => (has_volume && copies.has_retained, InstallStep::TakeExisting),
-        Some(Source::Volume(_) | Source::Standby(_)) | None => (false, InstallStep::TakeExisting),
+        Some(Source::Retained(_)) if copies.has_retained => (has_volume, InstallStep::TakeRetained),
+        Some(Source::Volume(name)) if *name == volume.name => (false, InstallStep::TakeExisting),
+        Some(Source::Volume(_) | Source::Retained(_)) => match copies.incoming {
+            Incoming::Installed => (false, InstallStep::TakeExisting),
+            Incoming::Incomplete | Incoming::Complete => (false, InstallStep::Fail),
+        },
+        Some(Source::Standby(_)) | None => (false, InstallStep::TakeExisting),
     };
     if is_blocked { InstallStep::Displace } else { last }
 }
@@ -153,7 +162,7 @@ fn source(volume: &MovedVolume) -> Option<&Source> {
 
 #[cfg(test)]
 mod tests {
-    use InstallStep::{Displace, TakeExisting, TakeFormer, TakeIncoming};
+    use InstallStep::{Displace, Fail, TakeExisting, TakeFormer, TakeIncoming, TakeRetained};
     use skep_proto::v1::RecoverySource;
 
     use super::*;
@@ -164,6 +173,7 @@ mod tests {
         let (snapshot, former) = (Source::Snapshot(SnapshotSource::default()), Source::Volume("db-former".into()));
         let with_volume = LocalCopies { volume: Some(String::new()), ..LocalCopies::default() };
         let with_retained = LocalCopies { has_retained: true, ..LocalCopies::default() };
+        let installed = LocalCopies { incoming: Incoming::Installed, ..with_volume.clone() };
         for (source, copies, expected) in [
             (&snapshot, LocalCopies { incoming: Incoming::Complete, ..with_volume.clone() }, Displace),
             (&snapshot, LocalCopies { incoming: Incoming::Complete, ..with_retained.clone() }, Displace),
@@ -171,10 +181,12 @@ mod tests {
             (&snapshot, with_volume.clone(), TakeIncoming),
             (&former, LocalCopies { has_former: true, ..with_retained.clone() }, Displace),
             (&former, LocalCopies { has_former: true, ..LocalCopies::default() }, TakeFormer("db-former")),
-            (&former, with_volume.clone(), TakeExisting),
+            (&former, installed.clone(), TakeExisting),
+            (&former, with_volume.clone(), Fail),
             (&Source::Retained(true), LocalCopies { has_retained: true, ..with_volume.clone() }, Displace),
-            (&Source::Retained(true), with_retained, TakeExisting),
-            (&Source::Retained(true), with_volume, TakeExisting),
+            (&Source::Retained(true), with_retained, TakeRetained),
+            (&Source::Retained(true), installed, TakeExisting),
+            (&Source::Retained(true), with_volume, Fail),
         ] {
             let source = Some(RecoverySource { copy: Some(source.clone()) });
             let volume = MovedVolume { name: "db".into(), source, ..MovedVolume::default() };

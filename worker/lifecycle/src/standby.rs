@@ -131,6 +131,7 @@ impl StandbyLedger {
             silent_ns: if is_silent { self.last_grant.as_ns() } else { 0 },
             error: if is_current { String::new() } else { error.to_owned() },
             missing_image: None,
+            is_paused: false,
             versions: if is_current { BTreeMap::new() } else { self.versions.clone() },
         }
     }

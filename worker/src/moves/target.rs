@@ -297,7 +297,18 @@ fn install(all: &Volumes, order: &MoveOrder, volume: &MovedVolume) -> skep_engin
             InstallStep::Displace => all.displace(&volume.name)?,
             InstallStep::Promote => return all.standby(&order.standby_id).promote(volume),
             InstallStep::TakeIncoming => return all.install_incoming(volume, &order.id),
-            InstallStep::TakeFormer(former) => return all.take_former(volume, former),
+            InstallStep::TakeFormer(former) => {
+                return all.mark_installed(&volume.name, &order.id).and_then(|()| all.take_former(volume, former));
+            }
+            InstallStep::TakeRetained => {
+                return all.mark_installed(&volume.name, &order.id).and_then(|()| all.adopt(volume));
+            }
+            InstallStep::Fail => {
+                return Err(skep_engine::Error::Failed(format!(
+                    "the chosen copy of volume {} was removed",
+                    volume.name
+                )));
+            }
             InstallStep::TakeExisting => return all.adopt(volume),
         }
     }

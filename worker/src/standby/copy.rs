@@ -38,10 +38,19 @@ pub(crate) struct StandbyCopy {
     id: String,
     store: StandbyStore,
     ledger: Mutex<StandbyLedger>,
-    error: Mutex<String>,
+    failure: Mutex<PassFailure>,
     missing_image: Mutex<Option<MissingImage>>,
     /// Held during a pass.
     progress: tokio::sync::Mutex<CopyProgress>,
+}
+
+/// Why the last passes have failed.
+#[derive(Default, Clone)]
+struct PassFailure {
+    /// Empty: they have not.
+    message: String,
+    /// The primary has too little space for snapshots.
+    is_paused: bool,
 }
 
 #[derive(Default)]
@@ -61,8 +70,8 @@ pub(super) async fn follow(standbys: Arc<Standbys>, id: String) {
     ledger.versions = versions;
     let position = PullPosition::at(complete.map_or(0, |(number, _)| number));
     let (ledger, progress) = (ledger.into(), CopyProgress { position, ..CopyProgress::default() }.into());
-    let (error, missing_image) = Default::default();
-    let copy = Arc::new(StandbyCopy { id: id.clone(), store, ledger, error, missing_image, progress });
+    let (failure, missing_image) = Default::default();
+    let copy = Arc::new(StandbyCopy { id: id.clone(), store, ledger, failure, missing_image, progress });
     standbys.copies.lock().insert(id, Arc::clone(&copy));
     let standbys = &*standbys;
     tokio::join!(
@@ -104,8 +113,10 @@ impl StandbyCopy {
                     error => tracing::warn!(?error, "the end of the grants can't be stored"),
                 }
             }
-            let report = self.ledger.lock().report(&order, &self.error.lock(), now());
-            let report = StandbyReport { missing_image: self.missing_image.lock().clone(), ..report };
+            let failure = self.failure.lock().clone();
+            let report = self.ledger.lock().report(&order, &failure.message, now());
+            let is_paused = failure.is_paused && !report.is_current;
+            let report = StandbyReport { is_paused, missing_image: self.missing_image.lock().clone(), ..report };
             if reported.as_ref() != Some(&report) {
                 standbys.report(|facts| {
                     facts.copies.retain(|other| other.id != self.id);
@@ -138,12 +149,13 @@ impl StandbyCopy {
             let result = self.pass(standbys, false).await;
             failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
             match &result {
-                Ok(_) => (*self.error.lock(), reported) = (String::new(), None),
+                Ok(_) => (*self.failure.lock(), reported) = (PassFailure::default(), None),
                 // Only when the kind of error changes, because each text is a log entry.
                 Err(error) if failures >= REPORTED_FAILURES && reported != Some(discriminant(error)) => {
                     reported = Some(discriminant(error));
                     tracing::warn!(%error, "the standby copy fails");
-                    *self.error.lock() = describe(error);
+                    *self.failure.lock() =
+                        PassFailure { message: describe(error), is_paused: matches!(error, Error::Paused(_)) };
                 }
                 Err(error) => tracing::debug!(%error, "the pass is repeated"),
             }

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::id::{ServiceId, TaskId, VolumeId, task_container_id};
-use skep_proto::v1::{Annotations, GrantKind, Network, ObjectKind, Service, Task, TaskState};
+use skep_proto::v1::{Annotations, GrantKind, Network, NodeState, ObjectKind, Service, Task, TaskState};
+use skep_state::State;
 
 use super::denial::{Denial, Right};
 use super::owners::{has_prefix, is_granted};
@@ -78,7 +79,7 @@ impl Permit {
         // The name of a task begins with that of its service and a dot.
         let names = reference.match_indices('.').map(|(at, _)| &reference[..at]).chain([reference]);
         let running = self.tasks_of(names.filter_map(|name| self.state.service_named(name))).filter(is_running_as);
-        let task = self.identified_task(reference).or_else(|| task_for_exec(running));
+        let task = self.identified_task(reference).or_else(|| task_for_exec(&self.state, running));
         let task = task
             .ok_or_else(|| self.absent(reference, right, Denial::Hidden(format!("No such container: {reference}"))))?;
         let found = self.container_of(task);
@@ -194,9 +195,12 @@ impl Permit {
     }
 }
 
-/// The task that `exec` enters if a name means several: a ready one, of the first slot or node, the newest.
-pub fn task_for_exec<'a>(running: impl Iterator<Item = &'a Arc<Task>>) -> Option<&'a Arc<Task>> {
+/// The task that `exec` enters if a name means several: one on a node that is not down, a ready one, of the first slot
+/// or node, the newest.
+pub fn task_for_exec<'a>(state: &State, running: impl Iterator<Item = &'a Arc<Task>>) -> Option<&'a Arc<Task>> {
     running.min_by_key(|&task| {
-        (!task.is_ready(), task.slot, (task.slot == 0).then_some(&task.node_id), -task.meta().created_ns)
+        // A task with data stays on its node when that is lost.
+        let is_lost = state.node_of(task).is_none_or(|node| node.status().state() == NodeState::Down);
+        (is_lost, !task.is_ready(), task.slot, (task.slot == 0).then_some(&task.node_id), -task.meta().created_ns)
     })
 }

@@ -128,22 +128,24 @@ fn checked_standby(facts: StandbyFacts, source: &Reporter<'_>) -> StandbyFacts {
         error: text::line(&error, MAX_FAULT_CHARS),
     };
     let most_versions = if has_catalogue(source.state) { MAX_VOLUMES } else { 0 };
-    let check = |StandbyReport { id, is_current, content_ns, epoch, silent_ns, error, missing_image, versions }| {
-        StandbyReport {
-            versions: versions
-                .into_iter()
-                .take(most_versions)
-                .filter(|(name, _)| name.len() <= MAX_NAME_CHARS)
-                .collect(),
-            missing_image: missing_image.filter(|_| can_store_images).map(check_image),
-            id: text::line(&id, MAX_NAME_CHARS),
-            is_current,
-            content_ns: past(content_ns, source.now),
-            epoch,
-            silent_ns: past(silent_ns, source.now),
-            error: text::line(&error, MAX_FAULT_CHARS),
-        }
-    };
+    let check =
+        |StandbyReport { id, is_current, content_ns, epoch, silent_ns, error, missing_image, versions, is_paused }| {
+            StandbyReport {
+                versions: versions
+                    .into_iter()
+                    .take(most_versions)
+                    .filter(|(name, _)| name.len() <= MAX_NAME_CHARS)
+                    .collect(),
+                missing_image: missing_image.filter(|_| can_store_images).map(check_image),
+                id: text::line(&id, MAX_NAME_CHARS),
+                is_paused: is_paused && has_catalogue(source.state),
+                is_current,
+                content_ns: past(content_ns, source.now),
+                epoch,
+                silent_ns: past(silent_ns, source.now),
+                error: text::line(&error, MAX_FAULT_CHARS),
+            }
+        };
     unanswered_epochs.truncate(MAX_STANDBYS);
     let copies = copies.into_iter().take(MAX_STANDBYS).map(check).collect();
     StandbyFacts { unsupported: text::line(&unsupported, MAX_FAULT_CHARS), copies, unanswered_epochs }

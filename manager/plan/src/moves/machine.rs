@@ -26,6 +26,9 @@ const STOPPED_STALL: Duration = Duration::from_secs(60);
 /// stopped.
 const LAST_COPY_LIMIT: Duration = Duration::from_secs(300);
 
+/// How long after the switch a target that has installed the volumes may take to list them.
+const LISTING_TIMEOUT: Duration = Duration::from_mins(15);
+
 /// One of the two nodes.
 #[derive(Debug, Clone)]
 pub(super) struct Party {
@@ -163,8 +166,13 @@ impl MoveStep<'_> {
             // No task has run there, and the source's copy is still frozen.
             return Err(MoveFailure(format!("node {} was removed", target.name)));
         }
-        let is_done = target.report.installed && self.known.is_listed;
-        Ok(if is_done { self.to(self.in_phase(MovePhase::Done)) } else { Transition::Wait(None) })
+        if !target.report.installed {
+            return Ok(Transition::Wait(None));
+        }
+        // If the target has lost them again, they are missing afterwards, and can be recovered.
+        let deadline = self.record.checked_at() + LISTING_TIMEOUT;
+        let is_done = self.known.is_listed || self.now >= deadline;
+        Ok(if is_done { self.to(self.in_phase(MovePhase::Done)) } else { Transition::Wait(Some(deadline)) })
     }
 
     /// Fails if a node has reported an error or is away. While the users run, its daemon may restart.
@@ -363,6 +371,12 @@ mod tests {
             ("the place is lost", LastCopy, |case| case.is_blocked = true, failed),
             ("installed early", LastCopy, |case| _ = case.installs(), None),
             ("not listed yet", Switched, |case| case.installs().known.is_listed = false, None),
+            (
+                "lost after the installation",
+                Switched,
+                |case| (case.installs().known.is_listed, case.seconds) = (false, 900),
+                Some((Done, 2)),
+            ),
             ("installed", Switched, |case| _ = case.installs(), Some((Done, 2))),
             ("target removed", Switched, |case| case.known.target.state = None, failed),
         ];

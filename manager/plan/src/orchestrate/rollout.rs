@@ -193,10 +193,13 @@ fn outcome(target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> SlotOutcome {
     until.filter(|until| now < *until).map_or(SlotOutcome::Updated, SlotOutcome::OldTaskStopping)
 }
 
-/// Whether a slot waits for its update, or nothing has shown that the specification works: no new task has a node.
+/// Whether a slot waits for its update, or nothing has shown that the specification works: some new tasks have no node,
+/// and all others fail their checks.
 fn is_unfinished(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> bool {
-    let are_all_blocked = !slots.is_empty() && slots.values().all(|slot| blocked_task(target, slot, now).is_some());
-    are_all_blocked || has_no_node(target, slots) || slots.values().any(|slot| needs_update(target, slot))
+    let is_blocked = |slot: &Slot<'_>| blocked_task(target, slot, now).is_some();
+    let shows_nothing = |slot: &Slot<'_>| is_blocked(slot) || slot.current.is_some_and(Task::has_failed_check);
+    let is_unverified = slots.values().any(is_blocked) && slots.values().all(shows_nothing);
+    is_unverified || has_no_node(target, slots) || slots.values().any(|slot| needs_update(target, slot))
 }
 
 /// Whether all nodes of a global service are drained or down. The tasks that it gets later still have to be monitored.

@@ -32,11 +32,13 @@
 //! If the old task exits before its turn, a prepared canary takes over unless there are enough canaries.
 
 use skep_domain::allocate::host_ports;
+use skep_domain::facts::{Taint, taint};
 use skep_domain::nodes::{is_silent, node_state};
 use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::slots::{Slot, SlotState};
 use skep_domain::services::target::Target;
 use skep_domain::verification::{failed_check_deadline, is_available};
+use skep_proto::id::TaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Task, UpdateOrder, Wait};
 
@@ -241,12 +243,19 @@ fn asks_to_start_first(Target { state, service, .. }: &Target<'_>) -> bool {
 /// Whether the blocked successor of a start-first task is about to give up that order.
 pub(super) fn awaits_other_order(target: &Target<'_>, new: &Task) -> bool {
     let would_help = match new.replaces().cause() {
-        ReplacementCause::Update => new.is_blocked(),
+        ReplacementCause::Update => new.is_blocked() && (new.wait() == Wait::Address || can_use_old_node(target, new)),
         // An evicted task can pass on its addresses, but not its node.
         ReplacementCause::Eviction => new.wait() == Wait::Address,
         ReplacementCause::Restart | ReplacementCause::Rebalance => false,
     };
     would_help && new.is_prepared() && new.replaces().order() == ReplacementOrder::StartFirst && may_stop_first(target)
+}
+
+/// The room of a predecessor is of no use while its node can't start tasks. After that fault, both may fit.
+fn can_use_old_node(target: &Target<'_>, new: &Task) -> bool {
+    let old = target.state.task(TaskId::new(&new.replaces().task_id));
+    let old_taint = old.and_then(|old| taint(target.state, old.node_id()?));
+    !old_taint.is_some_and(Taint::prevents_starts)
 }
 
 /// Whether other replicas serve meanwhile, routers queue the requests, or no free resources would ever let two tasks

@@ -268,7 +268,9 @@ impl<'a> StandbyGroup<'a> {
         if let Some(pair) = &pair
             && let Some(node) = pair.node().filter(|node| self.suits(node))
         {
-            let due = match (is_reachable(&node), pair.report.error.is_empty()) {
+            // Another standby would not help a primary that has no space for snapshots.
+            let is_working = pair.report.error.is_empty() || pair.report.is_paused;
+            let due = match (is_reachable(&node), is_working) {
                 (true, true) => return None,
                 (true, false) => (UnixTime::from_ns(pair.standby.chosen_ns) + COPY_BACKOFF)
                     .max(pair.content_at().unwrap_or_default() + MAX_ABSENCE),

@@ -300,16 +300,20 @@ fn follows_move_to(task: &Task, node: &str, view: ClusterView<'_>) -> bool {
     moves.any(|record| record.source_node_id == task.node_id && record.target_node_id == node)
 }
 
-/// Whether this node is the standby of a task's volume, whose primary has a fault. It keeps the room for that task,
-/// also while the user has yet to decide.
+/// Whether this node has the standby copy of a task's volume, whose primary has a fault. It keeps the room for that
+/// task, also while the user has yet to decide.
 fn awaits_standby(task: &Task, node: &str, view: ClusterView<'_>) -> bool {
     let Some(service) = view.state.service(task.service_id()) else { return false };
     let has_fault = |volume: &Volume| {
         let is_away = view.world.machines.get(&volume.node_id).is_none_or(|primary| !primary.is_connected());
         is_away || skep_domain::volumes::is_unavailable(view.state, volume)
     };
+    let has_copy = |volume: &Volume| {
+        let standby = volume.standby.as_ref().filter(|standby| standby.node_id == node);
+        standby.is_some_and(|standby| view.world.machines[node].disk.snapshot_time(&standby.id).is_some())
+    };
     let mut own = view.state.volumes_with_standby().filter(|volume| view.mounts(&service, volume.name()));
-    own.any(|volume| volume.standby.as_ref().is_some_and(|standby| standby.node_id == node) && has_fault(volume))
+    own.any(|volume| has_copy(volume) && has_fault(volume))
 }
 
 /// Whether the network of a service, if it has one, is sure to have the addresses for another task.

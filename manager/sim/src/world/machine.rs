@@ -58,6 +58,8 @@ pub(crate) struct NodeMachine {
     pub(crate) peer_latency: Duration,
     /// Whether its daemon has got assignments since it started.
     pub(crate) is_confirmed: bool,
+    /// It has got no assignments since its boot, so it starts no job. Models `worker/src/boot/select.rs`.
+    pub(super) has_just_booted: bool,
     /// Since when it has had a session without a break.
     pub(crate) connected_since: Option<UnixTime>,
     pub(crate) is_unreachable: bool,
@@ -173,6 +175,7 @@ impl NodeMachine {
         self.backlog_until = self.backlog_until.min(now);
         self.containers.values_mut().for_each(|container| container.lose_power(processes, now));
         self.reservations.clear();
+        self.has_just_booted = true;
         self.disk.volumes.values_mut().flat_map(|volume| &mut volume.lease).for_each(|lease| lease.1 = now);
         (self.balancer, self.tunnel) = (Balancer::default(), NodeTunnel::default());
         self.floating.boot(self.clock.steady(now), now);
@@ -212,7 +215,10 @@ impl NodeMachine {
         self.containers
             .values_mut()
             .for_each(|container| container.lifecycle.goal.without_manager = self.is_unreachable);
-        while self.containers.values_mut().any(|container| container.step(&mut host)) {}
+        let has_just_booted = self.has_just_booted;
+        let mut active = Vec::from_iter(self.containers.values_mut());
+        active.retain(|container| !(has_just_booted && container.workload.task.job));
+        while active.iter_mut().any(|container| container.step(&mut host)) {}
         self.containers.retain(|_, container| container.lifecycle.next() != Command::Forget);
     }
 

@@ -199,9 +199,11 @@ fn install(order: &MoveOrder, volume: &MovedVolume, disk: &mut Disk, around: Sur
             InstallStep::TakeIncoming => disk.incoming.remove(name),
             InstallStep::Promote => standby::take_copy(&order.standby_id, name, disk),
             InstallStep::TakeFormer(former) => disk.volumes.remove(former),
-            InstallStep::TakeExisting => disk.retained.remove(name),
+            InstallStep::TakeRetained | InstallStep::TakeExisting => disk.retained.remove(name),
+            InstallStep::Fail => None,
         };
         disk.install(name, chosen.ok_or(Error::NoVolume)?, around.now);
+        disk.completed.insert(name.clone(), order.id.clone());
         return Ok(());
     }
 }

@@ -103,7 +103,7 @@ pub(super) fn receive(machine: &mut NodeMachine, managers: &mut Managers, reques
 }
 
 fn apply_assignments(machine: &mut NodeMachine, now: UnixTime) {
-    machine.is_confirmed = true;
+    (machine.is_confirmed, machine.has_just_booted) = (true, false);
     let assignments = assignment::for_node(&machine.balancer.applied, NodeId::new(&machine.name));
     for assignment in assignments.values() {
         match &assignment.kind {

@@ -284,8 +284,6 @@ services:
         let address = site.cluster.lab.address("n3")?;
         let restore = format!("RESTIC_PASSWORD=sesame skep swarm restore --yes --advertise-addr {address} $PWD/all");
         site.prints("n3", &format!("rm -r disk; {restore}"), "The services run")?;
-        // The global service still has a task on the lost node.
-        site.run("n3", "skep node rm --force n2")?;
         for name in ["agent", "cache", "db"] {
             eventually(name, || site.prints("n3", &format!("skep exec {name} cat /data/rows"), &format!("of-{name}")))?;
         }

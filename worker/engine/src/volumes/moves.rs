@@ -198,6 +198,7 @@ impl Volumes {
             self.sweep();
             fs::create_dir(&content).map_err(&failed)?;
             fill_durably(&content, fill, &failed)?;
+            self.complete_incoming(name, move_id)
         } else {
             if !self.opened_by(name).is_empty() {
                 let message = format!("volume {name} has driver options and is in use, so it can't be replaced");
@@ -209,9 +210,16 @@ impl Volumes {
             let (labels, options) = (volume.labels.clone(), volume.options.clone());
             self.insert(NewVolume { name: name.clone(), labels, options, ..NewVolume::default() })?;
             self.open_content(name)?.replace(false, || Ok(()), fill)?;
-            // A complete copy without content counts as installed.
-            self.begin_conversion(name, None)?;
+            self.mark_installed(name, move_id)
         }
+    }
+
+    /// Records that a volume gets the data of this move without an incoming copy: see [`Incoming::Installed`].
+    ///
+    /// # Errors
+    /// The mark can not be written to the disk.
+    pub fn mark_installed(&self, name: &str, move_id: &str) -> Result<()> {
+        self.begin_conversion(name, None)?;
         self.complete_incoming(name, move_id)
     }
 
