@@ -92,7 +92,7 @@ impl Backups {
         let read = || {
             super::swarm::require_shared(&location)?;
             let repository = Repository::open(&location, self.0.machine()?, false, context)?;
-            repository.restore(&repository.find_by_id(&source.id)?, directory)
+            repository.recover(&repository.find_by_id(&source.id)?, directory)
         };
         read().map(drop).map_err(|error| failed(&error))
     }

@@ -150,6 +150,11 @@ impl Repository {
         }
     }
 
+    /// Whether a restore would have to wait.
+    pub(super) fn is_locked_exclusively(&self) -> io::Result<bool> {
+        Ok(self.conflicting_lock(&Id::default(), false, &mut HashMap::new())?.is_some())
+    }
+
     fn write_lock(&self, exclusive: bool) -> io::Result<OwnLock<'_>> {
         let (id, sealed) = self.seal_file(&serde_json::to_vec(&Lock {
             time: Timestamp::now().to_string(),

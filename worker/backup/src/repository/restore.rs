@@ -51,30 +51,41 @@ impl Repository {
 
     /// Like [`Self::restore`]. `only`: the name of the one entry of that directory that is restored.
     pub(crate) fn restore_part(&self, snapshot: &Snapshot, only: Option<&str>, into: &Path) -> io::Result<Summary> {
+        self.with_lock(false, || self.write_files(snapshot, only, into))
+    }
+
+    /// Like [`Self::restore`], but does not wait for a clean-up: the lost node of the volume may have left its lock. If
+    /// one does run and removes a file that is needed, this fails, because each blob is checked.
+    pub(crate) fn recover(&self, snapshot: &Snapshot, into: &Path) -> io::Result<Summary> {
+        match self.is_locked_exclusively()? {
+            true => self.write_files(snapshot, None, into),
+            false => self.restore(snapshot, into),
+        }
+    }
+
+    fn write_files(&self, snapshot: &Snapshot, only: Option<&str>, into: &Path) -> io::Result<Summary> {
         let (into, backend) = (Root::open_path(into)?, &*self.backend);
         backend.context.count(|summary| *summary = Summary::default());
         backend.context.begin(snapshot.size);
-        self.with_lock(false, || {
-            // The checked index leaves out lost pack files, whose blobs may exist twice. It fails on any truncated
-            // file.
-            let library = match self.library()?.to_indexed_checked() {
-                Ok(library) => library,
-                Err(_) => self.library()?.to_indexed().map_err(library_error)?,
-            };
-            let path = snapshot.paths.first().map_or("", String::as_str);
-            let missing = || invalid(format!("the snapshot has no directory {path}"));
-            // Backups by restic itself have all directories of the path.
-            let mut top: Option<Node> = None;
-            for name in path.split('/').filter(|name| !name.is_empty()) {
-                let tree = top.map_or(Some(snapshot.tree), |node| node.subtree).ok_or_else(missing)?;
-                let mut nodes = read_tree(&library, tree)?.nodes.into_iter();
-                top = Some(nodes.find(|node| node.name().as_bytes() == name.as_bytes()).ok_or_else(missing)?);
-            }
-            let (path, links) = (PathBuf::new(), HashMap::new());
-            let mut restorer = Restorer { library: &library, backend, into: &into, only, path, links };
-            restorer.directory(&top.ok_or_else(missing)?, into.as_fd(), 0)?;
-            Ok(backend.context.summary())
-        })
+        // The checked index leaves out lost pack files, whose blobs may exist twice. It fails on any truncated
+        // file.
+        let library = match self.library()?.to_indexed_checked() {
+            Ok(library) => library,
+            Err(_) => self.library()?.to_indexed().map_err(library_error)?,
+        };
+        let path = snapshot.paths.first().map_or("", String::as_str);
+        let missing = || invalid(format!("the snapshot has no directory {path}"));
+        // Backups by restic itself have all directories of the path.
+        let mut top: Option<Node> = None;
+        for name in path.split('/').filter(|name| !name.is_empty()) {
+            let tree = top.map_or(Some(snapshot.tree), |node| node.subtree).ok_or_else(missing)?;
+            let mut nodes = read_tree(&library, tree)?.nodes.into_iter();
+            top = Some(nodes.find(|node| node.name().as_bytes() == name.as_bytes()).ok_or_else(missing)?);
+        }
+        let (path, links) = (PathBuf::new(), HashMap::new());
+        let mut restorer = Restorer { library: &library, backend, into: &into, only, path, links };
+        restorer.directory(&top.ok_or_else(missing)?, into.as_fd(), 0)?;
+        Ok(backend.context.summary())
     }
 }
 

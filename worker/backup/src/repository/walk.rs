@@ -1,6 +1,9 @@
 //! Reads the files of a volume for the library. Never follows a symbolic link, and never leaves the directory.
 //!
 //! The holes of a changed file are read as zeros, which takes as long as data.
+//!
+//! The next backup skips a file whose times are the same. But a store into mapped memory sets them only if the page was
+//! clean. So a walk first writes back the whole file system, and then each file that has changed since.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -12,7 +15,7 @@ use std::sync::Arc;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType};
 use rustic_core::{ReadSource, ReadSourceEntry, RusticResult};
-use rustix::fs::{FileType, OFlags, Stat, fstat};
+use rustix::fs::{FileType, OFlags, Stat, fstat, syncfs};
 use rustix::io::Errno;
 use skep_tree::{MAX_DEPTH, attributes, root};
 
@@ -20,6 +23,9 @@ use super::backend::Backend;
 use super::invalid;
 use super::mode::mode_out;
 use crate::output::DUMP;
+
+/// More than the longest tick of a file system's clock.
+const CLOCK_TICK_SECONDS: i64 = 2;
 
 type Entry = ReadSourceEntry<Content>;
 
@@ -39,6 +45,8 @@ pub(super) struct Source {
 pub(super) struct Walker {
     source: Source,
     has_started: bool,
+    /// Files that last changed before this time have no dirty page. In Unix seconds.
+    clean_before: i64,
     /// The open directories, from the top to the current one.
     levels: Vec<Level>,
 }
@@ -65,7 +73,12 @@ impl ReadSource for Source {
     }
 
     fn entries(&self) -> Walker {
-        Walker { source: self.clone(), has_started: false, levels: Vec::new() }
+        Walker {
+            source: self.clone(),
+            has_started: false,
+            clean_before: Timestamp::now().as_second() - CLOCK_TICK_SECONDS,
+            levels: Vec::new(),
+        }
     }
 }
 
@@ -81,6 +94,8 @@ impl Walker {
     fn advance(&mut self) -> io::Result<Option<Entry>> {
         if !std::mem::replace(&mut self.has_started, true) {
             let top = root::Root::open_path(&self.source.directory)?.as_fd().try_clone_to_owned()?;
+            // A full disk may fail this, and still needs its backup.
+            let _ = syncfs(&top);
             return self.enter(top, self.source.path.clone()).map(Some);
         }
         while let Some(level) = self.levels.last_mut() {
@@ -136,7 +151,11 @@ impl Walker {
                 if root::kind(&stat) != FileType::RegularFile {
                     return Ok(None);
                 }
-                file = Some(File::from(root::reopen_regular(handle.as_fd())?));
+                let opened = File::from(root::reopen_regular(handle.as_fd())?);
+                if stat.st_ctime >= self.clean_before {
+                    let _ = opened.sync_data();
+                }
+                file = Some(opened);
                 NodeType::File
             }
             FileType::Symlink => NodeType::from_link(Path::new(&root::link(parent, name)?)),

@@ -374,6 +374,48 @@ fn a_damaged_file_is_named_and_another_volume_is_not_restored_by_mistake() {
 }
 
 #[test]
+fn a_store_into_a_mapped_page_that_was_already_dirty_is_in_the_next_backup() -> io::Result<()> {
+    use std::io::{Read as _, Write as _};
+    use std::process::Stdio;
+
+    // Stores each byte of its input into the file, and then prints it.
+    const WRITER: &str = "import mmap, os, sys
+page = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 1)
+while byte := os.read(0, 1):
+    page[:] = byte
+    os.write(1, byte)";
+    // The usual directory may be a tmpfs, which never cleans a page.
+    let content = tempfile::tempdir_in(std::env::current_exe()?.with_file_name(""))?;
+    let (place, restored, file) = (tempfile::tempdir()?, tempfile::tempdir()?, content.path().join("db"));
+    fs::write(&file, "0")?;
+    let mut python = Command::new("python3");
+    let mut writer = python.args(["-c", WRITER]).arg(&file).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let repository = open(place.path(), true)?;
+    for byte in [b"1", b"2"] {
+        writer.stdin.as_mut().unwrap().write_all(byte)?;
+        writer.stdout.as_mut().unwrap().read_exact(&mut [0])?;
+        repository.back_up(content.path(), "data", Timestamp::now())?;
+    }
+    drop(writer.stdin.take());
+    writer.wait()?;
+    repository.restore(&repository.find("data", "")?, restored.path())?;
+    assert_eq!(fs::read_to_string(restored.path().join("db"))?, "2");
+    Ok(())
+}
+
+#[test]
+fn a_recovery_does_not_wait_for_the_lock_of_a_clean_up() -> io::Result<()> {
+    let [place, content, restored] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    fs::write(content.path().join("rows"), "95")?;
+    let repository = open(place.path(), true)?;
+    let (snapshot, _) = repository.back_up(content.path(), "data", Timestamp::now())?;
+    let other_node = open(place.path(), false)?;
+    repository.with_lock(true, || other_node.recover(&snapshot, restored.path()))?;
+    assert_eq!(fs::read_to_string(restored.path().join("rows"))?, "95");
+    Ok(())
+}
+
+#[test]
 fn locks_of_ended_programs_are_removed_and_a_wait_for_another_one_is_reported() {
     let (_temp, source, target) = directories();
     let repository = open(&target, true).unwrap();
