@@ -132,8 +132,8 @@ fn describe_copy(copy: &VolumeCopy) -> String {
 pub(crate) fn copy_age(copy: &VolumeCopy) -> String {
     match (&copy.content_at, copy.role) {
         (Some(time), _) => human::ago(time).to_lowercase(),
-        (None, CopyRole::Primary) => "current".to_owned(),
-        (None, CopyRole::Standby) => "under 5 s old".to_owned(),
+        (None, CopyRole::Primary) if copy.available => "current".to_owned(),
+        (None, CopyRole::Standby) if copy.available => "under 5 s old".to_owned(),
         (None, _) => "age unknown".to_owned(),
     }
 }

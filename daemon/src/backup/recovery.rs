@@ -31,7 +31,7 @@ impl Coordinator {
     pub(super) async fn recover_volume(&self, id: &str, request: &RecoveryRequest) -> Result<RecoveryPlan, ApiError> {
         let state = self.state().await?;
         let to = (!request.node.is_empty()).then(|| state.find_node(&request.node)).transpose();
-        let to = to.map_err(|_| ApiError::not_found(format!("{} is not the name or id of one node", request.node)))?;
+        let to = to.map_err(|error| ApiError::not_found(format!("node {} is {error}", request.node)))?;
         let lost = LostVolumes::of(&state, id).map_err(ApiError::conflict)?;
         let destination = lost.default_node(to.as_ref()).map_err(ApiError::conflict)?;
         let own = self.node.member().and_then(|member| state.node(&member.node_id()));

@@ -430,7 +430,7 @@ pub fn advice_for_down_node(state: &State, task: &Task) -> &'static str {
         state.volume(VolumeId::new(&mount.source)).is_some_and(|volume| volume.wanted_failover().is_some())
     };
     if state.spec_of(task).is_some_and(|spec| spec.container().mounts.iter().any(wants_standby)) {
-        "bring the node back, or let the standby take over"
+        "bring the node back; \"skep status\" says whether the standby takes over by itself"
     } else {
         "bring the node back, or remove it from the swarm if it is lost"
     }

@@ -64,10 +64,10 @@ fn name(part: &BackedUpPart) -> String {
 
 fn summary(status: &SwarmBackupStatus) -> String {
     let SwarmBackupSettings { target, secret, keep, .. } = status.settings.clone().unwrap_or_default();
-    let keep = keep.filter(|keep| *keep > 0).map_or_else(|| "all".to_owned(), |keep| keep.to_string());
+    let keep = keep.filter(|keep| *keep > 0).map_or_else(|| "All".to_owned(), |keep| format!("The last {keep}"));
     match (target.zip(secret), &status.next) {
         (Some((target, secret)), Some(next)) => {
-            format!("Backups go to {target} with secret {secret}. Kept: {keep}. Next: {next}.")
+            format!("Backups go to {target} with secret {secret}. {keep} snapshots are kept. Next backup: {next}.")
         }
         (Some((target, _)), None) => format!("The swarm makes no backups. Its earlier ones are in {target}."),
         (None, _) => "The swarm makes no backups: skep backup enable --help".to_owned(),

@@ -10,7 +10,7 @@ use super::flags::{CreateArgs, EnableArgs, Hooks, ListArgs, RepositoryFlags, Res
 use super::place::NamedCopy;
 use super::snapshots::{print_snapshots, short};
 use crate::ui::backups::{LOSS, follow, plan_recovery, recover, volumes_of_swarm};
-use crate::ui::output::{line, warning};
+use crate::ui::output::{line, note, warning};
 use crate::ui::{human, prompt};
 
 pub(super) async fn create(client: &Client, named: NamedCopy<'_>, args: &CreateArgs) -> Result<()> {
@@ -28,13 +28,21 @@ pub(super) async fn enable(client: &Client, named: NamedCopy<'_>, args: &EnableA
         time_zone: args.time_zone.clone().unwrap_or_default(),
         ..BackupRequest::default()
     };
-    back_up(client, named, &with_hooks(&args.hooks, args.keep, request)).await
+    let request = with_hooks(&args.hooks, args.keep, request);
+    back_up(client, named, &request).await?;
+    line(format!("Volume {} is backed up to {} on the schedule \"{}\".", named.name, request.target, request.schedule))
 }
 
 pub(super) async fn disable(client: &Client, named: NamedCopy<'_>) -> Result<()> {
     let known = volumes_of_swarm(client).await.unwrap_or_default();
     let copy = named.located(&known)?;
-    Ok(client.backups(copy.name, copy.node).remove_schedule().await?)
+    client.backups(copy.name, copy.node).remove_schedule().await?;
+    line(format!("Volume {} has no schedule of its own.", copy.name))?;
+    let is_followed = known.iter().any(|volume| volume.name == copy.name && !volume.copies.is_empty());
+    if is_followed && client.swarm().backups().await.is_ok_and(|status| status.next.is_some()) {
+        note("The backups of the swarm still include it, unless its mount has the label skep.backup.exclude=true.");
+    }
+    Ok(())
 }
 
 /// Without a node, the managers choose one that can read the repository.

@@ -64,7 +64,9 @@ where
 fn plan(Job { engine, volume, request, .. }: &Job) -> Result<BackupPlan, ApiError> {
     if request.target.is_empty() {
         let plan = BackupPlan::parse(&engine.volumes().find(volume)?.labels).map_err(ApiError::bad_request)?;
-        let missing = format!("volume {volume} has no target for backups: give a directory, or s3://BUCKET/PATH");
+        let missing = format!(
+            "volume {volume} has no repository for backups: add --repository with a directory, or s3://BUCKET/PATH"
+        );
         return plan.ok_or_else(|| ApiError::bad_request(missing));
     }
     given_plan(request)

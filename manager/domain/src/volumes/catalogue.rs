@@ -2,13 +2,15 @@
 //! shown to users, because the clocks of nodes differ.
 //!
 //! Nodes report what they have. But a worker could attract a task and its secrets by reporting a newer copy. So a copy
-//! counts only on a node that the managers have given the data, and only up to the version that the node can have got.
+//! on a worker counts only if the managers have given it the data, and only up to the version that it can have got.
 //! [`CopyRecord`]s remember that.
 
 use std::collections::BTreeSet;
 
 use skep_proto::id::{NodeId, OwnedNodeId, VolumeId};
-use skep_proto::v1::{CopyRecord, CopyRole, CopyView, DataVersion, Node, NodeState, NodeVolumes, Volume, VolumeKind};
+use skep_proto::v1::{
+    CopyRecord, CopyRole, CopyView, DataVersion, Node, NodeState, NodeVolumes, Role, Volume, VolumeKind,
+};
 use skep_state::State;
 
 use super::data_versions::{followed, mismatch};
@@ -203,7 +205,8 @@ impl NodeCopies<'_> {
             Some(version) => self.earlier(storage, version, facts.changed_ns),
             None => {
                 let is_ready = node_state(self.node) == NodeState::Ready;
-                let content_ns = if is_ready { 0 } else { self.node.state_since().as_ns() };
+                // After a restore, the time of its loss is unknown.
+                let content_ns = if is_ready || self.report.restored { 0 } else { self.node.state_since().as_ns() };
                 self.copy(storage, CopyRole::Primary, followed(volume, facts.data_version), content_ns)
             }
         })
@@ -244,7 +247,10 @@ impl NodeCopies<'_> {
         let of_primary = self.volume.data_version.filter(|_| self.node.id == self.volume.node_id);
         let Some(limit) = recorded.chain(of_primary).find(|limit| has_same_epoch(*limit, reported)) else {
             let version = Some(reported).filter(|version| is_of(self.volume, *version));
-            return self.copy(storage, CopyRole::Unverified, version, content_ns);
+            // A manager has all secrets anyway. After a restore, the records may not know of its copy.
+            let is_trusted = version.is_some() && self.node.spec().role() == Role::Manager;
+            let role = if is_trusted { CopyRole::Retained } else { CopyRole::Unverified };
+            return self.copy(storage, role, version, content_ns);
         };
         // A node marks a superseded copy by the generation 0.
         let is_within_limit = (1..limit.generation).contains(&reported.generation);

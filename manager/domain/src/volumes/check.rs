@@ -18,7 +18,7 @@ use super::mounters::{Mounter, Mounters};
 use super::reports;
 use crate::nodes::node_name;
 use crate::volumes::eligibility::require_eligible;
-use crate::volumes::pair::{has_quorum_without, unsupported_reason};
+use crate::volumes::pair::{Pair, has_quorum_without, unsupported_reason};
 
 /// The most slots of a service that are checked.
 const MAX_SLOTS: u64 = 100;
@@ -100,7 +100,7 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
                 continue;
             };
             let obstacle = standby_obstacle(state, consumer, mount, failover).map(finding);
-            let price = "has a standby copy: database writes are slower, and a failover loses the last seconds";
+            let price = "asks for a standby copy: database writes are slower, and a failover loses the last seconds";
             let note = format!("volume {} {price}; {}", mount.source, stated_size(mount));
             findings.notes.push(obstacle.clone().unwrap_or_else(|| finding(note)));
             findings.warnings.extend(obstacle);
@@ -117,10 +117,14 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
 
 /// How much a volume with a standby can hold.
 fn stated_size(mount: &Mount) -> String {
-    match mount.volume.as_ref().and_then(|options| VOLUME_SIZE.read(&options.labels)) {
-        Some(size) => format!("{} are reserved for it", super::explain::size(size.0.unsigned_abs())),
+    match labelled_bytes(mount) {
+        Some(bytes) => format!("{} reserves {} for it", VOLUME_SIZE.name, super::size(bytes)),
         None => format!("it grows with the free disk space, unless {} reserves some", VOLUME_SIZE.name),
     }
+}
+
+fn labelled_bytes(mount: &Mount) -> Option<u64> {
+    Some(VOLUME_SIZE.read(&mount.volume.as_ref()?.labels)?.0.unsigned_abs())
 }
 
 /// Why a mount may not get the standby copy that it asks for.
@@ -138,6 +142,20 @@ fn standby_obstacle(state: &State, consumer: Consumer<'_>, mount: &Mount, failov
     }
     if let Some((node, reason)) = nodes.iter().find_map(|node| Some((node.name(), unsupported_reason(state, node)?))) {
         return Some(format!("volume {name} can't be replicated from or to node {node}, which {reason}"));
+    }
+    // The nodes of an existing pair have already reserved the space.
+    let has_standby = state.volume(VolumeId::new(name)).is_some_and(|volume| Pair::of(state, &volume).is_some());
+    if let Some(bytes) = labelled_bytes(mount).filter(|_| !has_standby)
+        && nodes
+            .iter()
+            .filter(|node| super::reports::free_bytes(state, &node.id).is_none_or(|free| bytes <= free))
+            .count()
+            < 2
+    {
+        let (label, size) = (VOLUME_SIZE.name, super::size(bytes));
+        return Some(format!(
+            "volume {name} asks for {size} ({label}), but fewer than two nodes have that much free space"
+        ));
     }
     (failover == Failover::Auto && nodes.iter().any(|node| !has_quorum_without(state, &node.id)))
         .then(|| format!("volume {name} needs three reachable managers for an automatic failover"))

@@ -150,7 +150,8 @@ pub(super) fn names(all: impl Iterator<Item = String>) -> String {
     all.join(", ")
 }
 
-pub(super) fn size(bytes: u64) -> String {
+/// A number of bytes for messages, such as "1.5GB".
+pub fn size(bytes: u64) -> String {
     let units = [("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)];
     let unit = units.into_iter().find(|(_, factor)| bytes as f64 >= *factor);
     unit.map_or_else(|| format!("{bytes}B"), |(unit, factor)| format!("{:.1}{unit}", bytes as f64 / factor))

@@ -67,7 +67,7 @@ pub use check::{Finding, Findings, check};
 pub use check::{data_nodes, stay_with_data};
 pub use claims::{affected_nodes, claims, may_be_lost};
 pub use data_versions::mismatch;
-pub use explain::{utc, way_out};
+pub use explain::{size, utc, way_out};
 pub use mounters::Mounters;
 pub use records::{DirtyVolumes, record_task, run};
 pub use reports::copies;

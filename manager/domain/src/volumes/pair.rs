@@ -149,6 +149,11 @@ impl<'a> Pair<'a> {
         self.standby.is_fenced && self.volumes.iter().all(|volume| volume.standby.as_ref() == Some(self.standby))
     }
 
+    /// Whether the copy may take over without a command: the primary is fenced, and the lag is within its limit.
+    pub fn may_fail_over(&self, now: UnixTime) -> bool {
+        self.is_fenced() && self.lag(now).is_some_and(|lag| lag <= self.max_lag())
+    }
+
     /// Makes a new move to the standby the adoption of its copy.
     pub fn promotion(&self, record: VolumeMove) -> VolumeMove {
         let (source_node_id, standby_id) = (self.primary_id().to_owned(), self.standby.id.clone());

@@ -77,8 +77,10 @@ fn of_retained_copy(state: &State, node: &Node, name: &str, usage: &str) -> Find
 
 fn of_pool_headroom(node: &Node, amount: &str) -> Finding {
     let message = format!("unused space in the btrfs image for standby copies takes {amount}");
-    let hint =
-        format!("it is freed when the last standby or retained copy leaves {}: skep volume ls --all", node.name());
+    let hint = format!(
+        "lower the labels skep.volume.size, if volumes have them; the rest is freed when the last standby or retained copy leaves {}",
+        node.name()
+    );
     Finding::new(&subjects::node(node), ConditionKind::DiskUsage, message).hint(hint)
 }
 

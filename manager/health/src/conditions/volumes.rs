@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_domain::facts::has_failed_disk;
+use skep_domain::volumes::pair::Pair;
 use skep_domain::volumes::{Mounters, VolumeProblem, divided, is_of_global, left_behind, problems};
 use skep_plan::standby::{self, Unprotected};
 use skep_proto::id::{NodeId, OwnedNodeId};
@@ -73,10 +74,7 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
                 Finding::new(&subjects::volume(state, &volume.id), kind, message)
             };
             if node.status().state() == NodeState::Down || has_failed_disk(state, node.id(), &volume.id) {
-                let hint = match volume.moving.as_ref().is_some_and(|record| record.is_failover) {
-                    true => "wait for the failover to its standby".to_owned(),
-                    false => format!("skep volume recover {}", volume.id),
-                };
+                let hint = advice_for_unavailable(state, volume, now);
                 findings.add(finding(ConditionKind::Unavailable, "is unavailable").caused_by(obstacle).hint(hint));
             } else if let Some((cause, _)) = nodes.dangers(node.id()).iter().find(|(_, danger)| *danger == Danger::Disk)
             {
@@ -95,30 +93,52 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
     causes
 }
 
+fn advice_for_unavailable(state: &State, volume: &Volume, now: UnixTime) -> String {
+    let recover = format!("skep volume recover {}", volume.id);
+    if volume.moving.as_ref().is_some_and(|record| record.is_failover) {
+        return "wait for the failover to its standby".to_owned();
+    }
+    if volume.wanted_failover().is_none() {
+        return recover;
+    }
+    match Pair::of(state, volume).filter(|pair| pair.may_fail_over(now)) {
+        Some(pair) => {
+            format!("its standby {} takes over when it can run the services; or run: {recover}", pair.standby_name())
+        }
+        None => format!("no standby will take over by itself; run: {recover}"),
+    }
+}
+
 /// Finds the volumes that ask for a standby, and would not survive their node.
 fn unprotected(state: &State, now: UnixTime, nodes: &NodeCauses, findings: &mut Findings) {
     let mounters = Mounters::new(state);
-    for (volume, group) in standby::groups(state, &mounters) {
-        let unprotected = match group {
-            Ok(group) => group.require_protection(now).err(),
-            Err(error) => volume.wanted_failover().map(|_| error.into()),
+    for (first, group) in standby::groups(state, &mounters) {
+        let (volumes, reason) = match &group {
+            Ok(group) => (group.volumes().collect(), group.require_protection(now).err()),
+            Err(error) => (vec![first], first.wanted_failover().map(|_| error.clone().into())),
         };
-        let Some(unprotected) = unprotected else { continue };
-        let reason = unprotected.to_string();
-        let message = format!(
-            "volume {} is not protected against node failure: {}",
-            volume.id,
-            reason.lines().next().unwrap_or_default()
-        );
-        let found = Finding::new(&subjects::volume(state, &volume.id), ConditionKind::Unprotected, message);
-        let has_failed = volume.last_move.as_ref().is_some_and(|last| last.phase() != MovePhase::Done);
-        findings.add(match unprotected {
-            Unprotected::Incomplete(_) | Unprotected::Unfenced(_) | Unprotected::Pulling(..) => found.notice(),
-            Unprotected::Unconverted if !has_failed => found.notice(),
-            Unprotected::Away(_) => found
-                .caused_by(volume.standby.as_ref().and_then(|standby| nodes.obstacle(NodeId::new(&standby.node_id)))),
-            _ => found,
-        });
+        // Otherwise they are reported as unavailable.
+        let is_primary_up = state.node(first.node_id()).is_some_and(|node| node.status().state() != NodeState::Down);
+        let Some(reason) = reason.filter(|_| is_primary_up) else { continue };
+        for volume in volumes {
+            findings.add(of_unprotected(state, volume, &reason, nodes));
+        }
+    }
+}
+
+fn of_unprotected(state: &State, volume: &Volume, reason: &Unprotected, nodes: &NodeCauses) -> Finding {
+    let text = reason.to_string();
+    let cause = text.lines().next().unwrap_or_default();
+    let message = format!("volume {} is not protected against node failure: {cause}", volume.id);
+    let found = Finding::new(&subjects::volume(state, &volume.id), ConditionKind::Unprotected, message);
+    let has_failed = volume.last_move.as_ref().is_some_and(|last| last.phase() != MovePhase::Done);
+    match reason {
+        Unprotected::Incomplete(_) | Unprotected::Unfenced(_) | Unprotected::Pulling(..) => found.notice(),
+        Unprotected::Unconverted if !has_failed => found.notice(),
+        Unprotected::Away(_) => {
+            found.caused_by(volume.standby.as_ref().and_then(|standby| nodes.obstacle(NodeId::new(&standby.node_id))))
+        }
+        _ => found,
     }
 }
 

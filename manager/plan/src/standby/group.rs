@@ -61,6 +61,8 @@ pub enum Unprotected {
     Unconverted,
     #[error("no other node can be its standby (needs: active, matching constraints, btrfs, free space, name unused)")]
     NoNode,
+    #[error("no other node has {} free for its copy (its content, or the label skep.volume.size)", volumes::size(*.0))]
+    NoSpace(u64),
     #[error("its standby {0} is unreachable")]
     Away(String),
     #[error("replication to {0} failed: {1}")]
@@ -114,7 +116,8 @@ pub fn groups<'a>(
 }
 
 impl<'a> StandbyGroup<'a> {
-    pub(super) fn volumes(&self) -> impl Iterator<Item = &Volume> {
+    /// The volumes, by name.
+    pub fn volumes(&self) -> impl Iterator<Item = &Volume> {
         self.group.volumes.values()
     }
 
@@ -166,7 +169,7 @@ impl<'a> StandbyGroup<'a> {
             self.state.node(self.first.node_id()).iter().try_for_each(|primary| self.require_support(primary))?;
             return Err(Unprotected::Unconverted);
         }
-        let pair = self.pair().ok_or(Unprotected::NoNode)?;
+        let pair = self.pair().ok_or_else(|| self.lack_of_standby())?;
         require_replication(&pair, now)?;
         if failover == Failover::Auto {
             require_lease(&pair)?;
@@ -174,6 +177,17 @@ impl<'a> StandbyGroup<'a> {
         self.require_takeover(&pair)?;
         self.require_addresses()?;
         require_images(&pair)
+    }
+
+    fn lack_of_standby(&self) -> Unprotected {
+        let any_node = |ignores_space| self.state.nodes().any(|node| self.can_replicate_to(node, ignores_space));
+        if any_node(true) && !any_node(false) { Unprotected::NoSpace(self.needed_bytes()) } else { Unprotected::NoNode }
+    }
+
+    fn needed_bytes(&self) -> u64 {
+        let sizes = self.volumes().zip(self.copies());
+        let sizes = sizes.map(|(volume, copy)| volume.reserved_bytes().max(copy.size_bytes.unwrap_or(0)));
+        sizes.fold(0, u64::saturating_add)
     }
 
     /// A lost node keeps its addresses. Each of its tasks needs a new one, and may need one more for its next node.
@@ -306,10 +320,7 @@ impl<'a> StandbyGroup<'a> {
     /// Whether a node can become the standby. `has_copy`: it is one of [`Self::nodes_with_copies`].
     fn can_replicate_to(&self, node: &Node, has_copy: bool) -> bool {
         let state = self.state;
-        let sizes = self.volumes().zip(self.copies());
-        let sizes = sizes.map(|(volume, copy)| volume.reserved_bytes().max(copy.size_bytes.unwrap_or(0)));
-        let has_space =
-            volumes::free_bytes(state, &node.id).is_none_or(|free| sizes.fold(0, u64::saturating_add) <= free);
+        let has_space = volumes::free_bytes(state, &node.id).is_none_or(|free| self.needed_bytes() <= free);
         // A former primary is about to retire or rename its copy in a subvolume.
         let is_name_free = |volume: &Volume| {
             volumes::copy_on(state, &node.id, &volume.id).is_none_or(|copy| has_copy && !copy.subvolume.is_empty())
@@ -342,10 +353,7 @@ impl<'a> StandbyGroup<'a> {
     }
 
     fn fail_over(&self, fault: PrimaryFault, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
-        let pair = self.pair().filter(Pair::is_fenced)?;
-        if pair.lag(now)? > pair.max_lag() {
-            return None;
-        }
+        let pair = self.pair().filter(|pair| pair.may_fail_over(now))?;
         let lost_at = match fault {
             PrimaryFault::Unreachable | PrimaryFault::Storage => now,
             // Not from the time in the standby's report: its clock may differ by a minute.

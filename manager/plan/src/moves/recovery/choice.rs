@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use skep_common::Hinted;
 use skep_domain::nodes::node_name;
-use skep_domain::volumes::catalogue::{self, Place, Storage, VolumeCopy};
+use skep_domain::volumes::catalogue::{self, Place, VolumeCopy};
 use skep_domain::volumes::{swarm_backups, utc};
 use skep_proto::v1::{CopyRole, DataVersion, Volume};
 use skep_state::State;
@@ -194,17 +194,18 @@ impl<'a> Candidates<'a> {
                 "the repository has a snapshot dated {time}, but the managers can't confirm that it has the newest \
                  data; to use it: skep volume recover --snapshot {snapshot:.8} {id}"
             ),
-            Place::Node(node_id, storage) => {
+            Place::Node(node_id, _) => {
                 let node = node_name(state, node_id.as_str());
-                let doubt = match (copy.is_available(state, volume), storage) {
-                    (true, _) => "its origin is unknown",
-                    (false, Storage::Standby) => "that node is away, or has another volume with this name",
-                    (false, _) => "that node is away, or its disk has failed",
-                };
-                format!(
-                    "node {node} reports a newer copy, from {time}, but {doubt}; to use it: skep volume move --adopt \
-                     --force {id} {node}"
-                )
+                let adopt = format!("skep volume move --adopt --force {id} {node}");
+                match copy.is_available(state, volume) {
+                    true => format!(
+                        "node {node} reports a newer copy, from {time}, but its origin is unknown; to use it: {adopt}"
+                    ),
+                    false => format!(
+                        "node {node} may have a newer copy, but that is unavailable now; to use it, bring that node \
+                         back before you recover the volume"
+                    ),
+                }
             }
         })
     }

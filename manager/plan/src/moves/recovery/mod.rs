@@ -130,7 +130,8 @@ impl<'a> LostVolumes<'a> {
         let is_unused = |node: &Node| self.volumes.iter().all(|volume| self.other_user(node, volume).is_none());
         let taken = take(&is_free).or_else(|_| take(&is_unused)).or_else(|_| take(&|_| true));
         taken.map_err(|NoVacancy { service, reason }| {
-            let hint = "add a node, change the constraints of the service, or name a node with --to";
+            let recover = format!("skep volume recover --to NODE {}", ids[0]);
+            let hint = format!("add a node, change the constraints of the service, or choose a node: {recover}");
             Hinted::new(format!("no node can run service {service}: {reason}"), hint)
         })
     }
@@ -170,7 +171,8 @@ impl<'a> LostVolumes<'a> {
         }
         let mut primaries = self.volumes.iter().filter_map(|volume| state.node(volume.node_id()));
         if let Some(primary) = primaries.find(|primary| node_state(primary) == NodeState::Down) {
-            let name = primary.name();
+            // A new machine may have the host name of the lost one.
+            let name = if primary.name() == place { &primary.id } else { primary.name() };
             warnings.push(format!(
                 "if node {name} is only cut off, its tasks may still write to their copy; switch it off"
             ));
