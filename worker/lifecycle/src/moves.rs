@@ -77,7 +77,7 @@ pub enum Incoming {
     Incomplete,
     /// It is on disk.
     Complete,
-    /// It has become the volume. A copy that the node already had, or that is filled in place, is marked like this, too.
+    /// It has become the volume. So has a copy that the node already had, or that is filled in place.
     Installed,
 }
 

@@ -191,6 +191,7 @@ impl<'a> StandbyGroup<'a> {
     }
 
     /// A lost node keeps its addresses. Each of its tasks needs a new one, and may need one more for its next node.
+    /// Tasks that already wait for a node keep such an address free, too.
     fn require_addresses(&self) -> Result<(), Unprotected> {
         let state = self.state;
         let of_primary: Vec<_> =
@@ -199,7 +200,8 @@ impl<'a> StandbyGroup<'a> {
             for network in networks_of(state, service, service.spec().task()) {
                 let is_attached = |task: &Task| task.networks.iter().any(|own| own.network_id() == network.target());
                 let tasks = of_primary.iter().filter(|task| is_attached(task)).count();
-                let needed = tasks + tasks.min(state.node_count() - 1);
+                let without_node = tasks + state.unbound_tasks(network.target()) as usize;
+                let needed = tasks + without_node.min(state.node_count() - 1);
                 if let Some(free) = shortage(state, network.target(), needed as u64) {
                     let name = state.network(network.target()).map(|full| full.name().to_owned()).unwrap_or_default();
                     return Err(Unprotected::FewAddresses { network: name, free, needed });
