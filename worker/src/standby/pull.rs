@@ -99,7 +99,8 @@ impl SnapshotPull<'_> {
         drop(requests.send(first).await);
         let contents = earlier.iter().flat_map(|copy| order.volumes.iter().map(|name| copy.incoming(name).content));
         let contents: Vec<PathBuf> = contents.collect();
-        let index = spawn_blocking(move || send_index(&contents, &requests));
+        // Otherwise the sender is dropped, which ends the requests.
+        let index = earlier.is_some().then(move || spawn_blocking(move || send_index(&contents, &requests)));
 
         // A failed pass closes its connection, which also ends the index.
         let mut peer = std::mem::take(&mut position.peer);
@@ -121,7 +122,7 @@ impl SnapshotPull<'_> {
             if fits_alone && applied.as_ref().is_err_and(Error::is_disk_full) {
                 return Err(Error::Outgrown);
             }
-            if applied.is_err() && index.is_finished() {
+            if let Some(index) = index.filter(|index| applied.is_err() && index.is_finished()) {
                 position.is_copy_damaged = matches!(index.await, Ok(Err(skep_transfer::Error::Read { .. })));
             }
             let branch;

@@ -35,6 +35,21 @@ const MAX_CHUNK_BYTES: u64 = 1 << 30;
 const RELEASE: ConstantBuilder = ConstantBuilder::new().with_delay(Duration::from_millis(100)).with_max_times(200);
 const PROGRAM_DIRECTORIES: &str = "/usr/local/sbin:/usr/sbin:/sbin";
 
+/// What the size of the image depends on, besides labels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct FreeSpace {
+    pool_bytes: u64,
+    /// Of the disk, in steps of [`STEP_BYTES`]: logs change it all the time.
+    disk_steps: u64,
+}
+
+impl FreeSpace {
+    /// Whether [`SubvolumePool::shortage`] needs frequent checks.
+    pub(super) fn is_nearly_short(self) -> bool {
+        is_nearly_short(self.pool_bytes)
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct SubvolumePool {
     root: PathBuf,
@@ -199,9 +214,13 @@ impl SubvolumePool {
         Shortage::of(written + pending, (disk.f_bavail * disk.f_frsize).saturating_sub(pending))
     }
 
-    /// Whether [`SubvolumePool::shortage`] needs frequent checks.
-    pub(super) fn is_nearly_short(&self) -> bool {
-        DiskUsage::of(&self.root).is_ok_and(|disk| is_nearly_short(disk.bytes.free))
+    /// `None`: it can't be read.
+    pub(super) fn free_space(&self) -> Option<FreeSpace> {
+        let free_bytes = |path: &Path| Some(DiskUsage::of(path).ok()?.bytes.free);
+        Some(FreeSpace {
+            pool_bytes: free_bytes(&self.root)?,
+            disk_steps: free_bytes(self.root.parent()?)? / STEP_BYTES,
+        })
     }
 
     /// Lets the kernel free the space of removed snapshots now, and not within a minute.

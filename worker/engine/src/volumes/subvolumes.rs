@@ -10,10 +10,12 @@ use skep_common::file;
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{LocalVolume, Mount, MovedVolume};
 use skep_runtime::btrfs;
+use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 
 use super::moves::{COPY_DIRECTORIES, FROZEN, RETAINED, create_private, failed, frozen_version};
-use super::pool::POOL;
+use super::pool::{FreeSpace, POOL};
 use super::{Volumes, missing, wanted};
 use crate::error::{Error, Result};
 use crate::events::VolumeAction;
@@ -21,6 +23,9 @@ use crate::{names, new_id};
 
 /// How often the free space of the pool is checked.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the size of the pool is checked while the free space stays the same. A label may have changed, or the pool
+/// may be empty.
+const RESIZE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a pool with little free space is checked for a shortage.
 const SHORTAGE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -62,41 +67,51 @@ impl Volumes {
     /// Keeps enough space free in the pool, but not too much, until the future is dropped.
     pub(crate) async fn maintain_pool(&self) {
         // A resize may take long, and must not delay the removal of snapshots.
-        tokio::join!(self.resize_pool(), self.relieve_shortages());
+        let needs_resize = Notify::new();
+        tokio::join!(self.monitor_space(&needs_resize), self.resize_pool(&needs_resize));
     }
 
-    async fn resize_pool(&self) {
-        let mut exists = self.0.pool.exists.subscribe();
+    /// Removes snapshots when space is short, and asks for a resize when the free space has changed. A resize reads
+    /// the trees of btrfs, which would be most of the CPU time of an idle node.
+    async fn monitor_space(&self, needs_resize: &Notify) {
+        let (mut exists, mut interval) = (self.0.pool.exists.subscribe(), SPACE_INTERVAL);
+        let (mut known_space, mut resized_at) = (None, Instant::now());
         while exists.wait_for(|exists| *exists).await.is_ok() {
-            tokio::time::sleep(SPACE_INTERVAL).await;
+            sleep(interval).await;
             let this = self.clone();
-            let maintain = move || {
+            let Ok(space) = spawn_blocking(move || this.relieve_shortage()).await else { continue };
+            interval = if space.is_some_and(FreeSpace::is_nearly_short) { SHORTAGE_INTERVAL } else { SPACE_INTERVAL };
+            if space != known_space || resized_at.elapsed() >= RESIZE_INTERVAL {
+                (known_space, resized_at) = (space, Instant::now());
+                needs_resize.notify_one();
+            }
+        }
+    }
+
+    fn relieve_shortage(&self) -> Option<FreeSpace> {
+        if self.0.pool.shortage().is_some()
+            && let Err(error) = self.remove_sent_snapshots()
+        {
+            tracing::debug!(%error, "the snapshots for standbys can't be removed yet");
+        }
+        self.0.pool.free_space()
+    }
+
+    async fn resize_pool(&self, needs_resize: &Notify) {
+        loop {
+            needs_resize.notified().await;
+            let this = self.clone();
+            let resize = move || {
                 this.0.pool.set_reserved(this.reserved_bytes());
                 // A move makes room for its whole copy in advance.
                 let shrunk = if this.has_incoming() { Ok(()) } else { this.0.pool.shrink() };
                 this.make_room(0);
                 this.0.pool.remove_if_empty().and(shrunk)
             };
-            if let Ok(Err(error)) = spawn_blocking(maintain).await {
+            let (resized, ()) = tokio::join!(spawn_blocking(resize), sleep(SPACE_INTERVAL));
+            if let Ok(Err(error)) = resized {
                 tracing::debug!(%error, "space of the subvolumes can't be freed");
             }
-        }
-    }
-
-    async fn relieve_shortages(&self) {
-        let (mut exists, mut is_urgent) = (self.0.pool.exists.subscribe(), false);
-        while exists.wait_for(|exists| *exists).await.is_ok() {
-            tokio::time::sleep(if is_urgent { SHORTAGE_INTERVAL } else { SPACE_INTERVAL }).await;
-            let this = self.clone();
-            let relieve = move || {
-                if this.0.pool.shortage().is_some()
-                    && let Err(error) = this.remove_sent_snapshots()
-                {
-                    tracing::debug!(%error, "the snapshots for standbys can't be removed yet");
-                }
-                this.0.pool.is_nearly_short()
-            };
-            is_urgent = spawn_blocking(relieve).await.unwrap_or(false);
         }
     }
 
