@@ -134,13 +134,13 @@ impl DirtyServices {
                 view.tasks_of_node(old.node_id()).for_each(|task| add(&mut dirty, task));
             }
         }
-        for facts in difference
-            .node_facts
-            .iter()
-            .filter_map(|(_, new)| new.as_deref())
-            .filter(|new| prevents_starts(new) || !new.images.is_empty())
-        {
-            view.tasks_of_node(NodeId::new(&facts.id)).for_each(|task| add(&mut dirty, task));
+        for (old, new) in &difference.node_facts {
+            let Some(facts) = new.as_deref() else { continue };
+            // When a fault ends, a blocked update can use the room of the node's tasks again.
+            let had_fault = old.as_deref().is_some_and(prevents_starts);
+            if had_fault || prevents_starts(facts) || !facts.images.is_empty() {
+                view.tasks_of_node(NodeId::new(&facts.id)).for_each(|task| add(&mut dirty, task));
+            }
         }
         dirty
     }
