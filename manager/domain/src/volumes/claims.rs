@@ -30,6 +30,7 @@ pub fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
         let claim = claims.entry(volume.name().to_owned()).or_insert(first);
         claim.untimed &= is_of_global(volume);
         claim.has_data |= volume.has_data;
+        claim.arriving |= data_versions::is_switching(volume);
         if !claim.named {
             claim.data_version = claim
                 .data_version

@@ -48,7 +48,7 @@ pub(super) fn followed(volume: &Volume, own: Option<DataVersion>) -> Option<Data
         .or(volume.data_version)
 }
 
-fn is_switching(volume: &Volume) -> bool {
+pub(super) fn is_switching(volume: &Volume) -> bool {
     volume.moving.as_ref().is_some_and(|moving| moving.phase() == MovePhase::Switched)
 }
 

@@ -116,9 +116,9 @@ impl ExpectedFailover {
         view: ClusterView<'_>,
     ) -> Option<Self> {
         let is_user = |process: &&TaskProcess| process.node() == primary.name && has_volume(process, &volume.id);
-        let users = view.world.running().filter(is_user).filter(|process| view.is_in_service(process));
-        let users = users.filter_map(|process| view.service_of(process)).filter(|service| !service.is_job());
-        let services: Vec<_> = users.map(|service| service.id().to_owned()).collect();
+        let users: Vec<_> = view.world.running().filter(is_user).filter(|user| view.is_in_service(user)).collect();
+        let services = users.iter().filter_map(|user| view.service_of(user)).filter(|service| !service.is_job());
+        let services: Vec<_> = services.map(|service| service.id().to_owned()).collect();
         if services.is_empty() || wish(volume, view) != Some(Wish::Auto) || has_condition(volume, view) {
             return None;
         }
@@ -128,7 +128,9 @@ impl ExpectedFailover {
         let is_primary_known = is_fault_free(primary, since)
             || primary.backlog_until >= since && is_under_control(primary, since) && primary.slow_until < since;
         let is_standby_known = view.world.machines.get(&standby).is_none_or(|standby| is_fault_free(standby, since));
-        let is_known = is_primary_known && is_standby_known && primary.reaches_peers();
+        // The status names a new volume when its node has reported it.
+        let is_volume_known = volume.has_data || users.iter().any(|user| user.started < since);
+        let is_known = is_primary_known && is_standby_known && is_volume_known && primary.reaches_peers();
         Some(Self {
             primary: primary.name.clone(),
             loss,

@@ -203,7 +203,8 @@ impl Disk {
         self.require_working()?;
         let claim = claims.iter().find(|claim| claim.name == name && claim.has_data).ok_or(Error::NoVolume)?;
         let identity = self.new_identity(now);
-        let volume = self.volumes.get_mut(name).filter(|_| !self.frozen.contains(name)).ok_or(Error::NoVolume)?;
+        let is_moving = claim.arriving || self.frozen.contains(name);
+        let volume = self.volumes.get_mut(name).filter(|_| !is_moving).ok_or(Error::NoVolume)?;
         if claim.superseded || !admits(claim, volume.data_version) {
             return Err(Error::OtherData);
         }

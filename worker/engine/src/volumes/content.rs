@@ -28,8 +28,9 @@ impl Volumes {
     /// Opens the content of a volume.
     ///
     /// # Errors
-    /// The volume does not exist, or its file system can't be mounted.
+    /// The volume does not exist, its move to this node does not end, or its file system can't be mounted.
     pub async fn content(&self, name: &str) -> Result<VolumeContent> {
+        self.await_arrival(name).await?;
         let (volumes, volume) = (self.clone(), name.to_owned());
         spawn_blocking(move || volumes.open_content(&volume)).await?
     }

@@ -425,6 +425,17 @@ impl Volumes {
         let _ = tokio::time::timeout(THAW_TIMEOUT, thawed).await;
     }
 
+    /// Waits until the managers have ended a move to this node. Only then does the volume get its data version, without
+    /// which a recovery would take a backup for one of another volume.
+    pub(super) async fn await_arrival(&self, name: &str) -> Result<()> {
+        let arrived = async {
+            while self.confirmed_claim(name).is_some_and(|claim| claim.arriving) {
+                tokio::time::sleep(THAW_POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(THAW_TIMEOUT, arrived).await.map_err(|_| moving(name))
+    }
+
     /// Renames a directory to the content of a new volume. If the directory is gone, an earlier attempt has done that.
     fn install(&self, volume: &MovedVolume, content: &Path) -> Result<()> {
         let name = volume.name.as_str();

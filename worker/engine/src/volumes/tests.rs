@@ -187,3 +187,22 @@ fn a_volume_is_outdated_if_the_managers_expect_other_data() {
         assert_eq!(volumes.is_outdated("data"), expected, "{data_version:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_waits_until_a_volume_has_arrived_and_has_its_data_version() {
+    let dir = tempfile::tempdir().unwrap();
+    let volumes = open(dir.path()).unwrap();
+    volumes.insert(volume("data")).unwrap();
+    let claim = |arriving, data_version| {
+        let claim = v1::VolumeClaim { has_data: true, arriving, data_version, ..v1::VolumeClaim::default() };
+        volumes.set_claims(Some([("data".to_owned(), claim)].into()));
+        volumes.confirm_claims(true);
+    };
+    claim(true, None);
+    assert!(volumes.content("data").await.unwrap_err().to_string().contains("is being moved"));
+
+    let chosen = DataVersion { identity: 1, epoch: 7, generation: 0 };
+    let (content, ()) = tokio::join!(biased; volumes.content("data"), async { claim(false, Some(chosen)) });
+    content.unwrap();
+    assert_eq!(volumes.find("data").unwrap().data_version, Some(DataVersion { generation: 1, ..chosen }));
+}
