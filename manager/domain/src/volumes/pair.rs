@@ -197,18 +197,24 @@ pub fn failover_of<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Option<Fail
     volumes.filter_map(Volume::wanted_failover).max()
 }
 
-/// Whether a task has ended with the lease of one of its volumes, whose standby has then taken over. A node whose
-/// daemon hangs does not report that.
-pub fn was_killed_by_fence(state: &State, task: &Task) -> bool {
+/// Whether a task has lost a volume to its standby, so that nothing has to wait for its end. A node whose daemon hangs
+/// does not report that end.
+pub fn has_lost_its_volume(state: &State, task: &Task) -> bool {
     let has_ended_its_lease = |record: &VolumeMove| {
         record.source_node_id == task.node_id
             && matches!(record.phase(), MovePhase::Switched | MovePhase::Done)
             && record.lost.is_some_and(|lost| lost.until_ns != 0)
-            && task.meta().created_at() < record.checked_at()
     };
-    let mut taken_over = state
-        .volumes_with_standby()
-        .filter(|volume| volume.moving.iter().chain(&volume.last_move).any(has_ended_its_lease));
+    // A later move has replaced the record of the failover.
+    let is_between_other_nodes = |record: &VolumeMove| {
+        !record.source_node_id.is_empty() && ![&record.source_node_id, &record.target_node_id].contains(&&task.node_id)
+    };
+    let shows_loss = |record: &VolumeMove| {
+        task.meta().created_at() < record.checked_at()
+            && (has_ended_its_lease(record) || is_between_other_nodes(record))
+    };
+    let mut taken_over =
+        state.volumes_with_standby().filter(|volume| volume.moving.iter().chain(&volume.last_move).any(shows_loss));
     taken_over.any(|volume| {
         let former = Volume { node_id: task.node_id.clone(), ..Volume::clone(volume) };
         users(state, &former).iter().any(|user| user.id == task.id)

@@ -11,7 +11,7 @@ use skep_domain::rollout::Rollout;
 use skep_domain::round::draft::Draft;
 use skep_domain::services::slots::{self, Slot, SlotState, Slots, is_live, is_tied};
 use skep_domain::services::target::Target;
-use skep_domain::volumes::pair::was_killed_by_fence;
+use skep_domain::volumes::pair::has_lost_its_volume;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, HealthState, ReplacementCause, Service, Task, TaskChange, TaskState};
 use skep_state::State;
@@ -146,7 +146,7 @@ fn would_exceed_canaries(target: &Target<'_>, slot: &Slot<'_>, task: &Task) -> b
 pub(super) fn awaits_end(draft: &mut Draft<'_>, view: &State, service: &Service, stopping: &[&Task]) -> bool {
     let timeout = || STOP_TIMEOUT + defaults::stop_grace(service) + deregistration::requests_timeout(view, service);
     let is_given_up = |task: &Task| is_lost(view, task) || is_stuck(view, service, task);
-    let awaited = stopping.iter().filter(|task| !is_given_up(task) && !was_killed_by_fence(view, task));
+    let awaited = stopping.iter().filter(|task| !is_given_up(task) && !has_lost_its_volume(view, task));
     let since =
         awaited.map(|task| if task.deregistered_version == 0 { draft.now } else { task.deregistered_at() }).max();
     let until = since.map(|since| since + timeout()).filter(|until| draft.now < *until);

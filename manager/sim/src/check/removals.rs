@@ -71,10 +71,12 @@ pub(super) fn check_scale_down(
         }
     };
     let has_successors = !kept.iter().map(|task| task.slot).all_unique();
+    let is_evicted =
+        view.is_drained(process.node()) || !view.matches_constraints(service.spec().task(), process.node());
     findings
         .check(Violation::ScaleDown)
         .exempt_for(exemption)
-        .exempt_if(view.is_drained(process.node()), Exemption::NodeUpdate)
+        .exempt_if(is_evicted, Exemption::NodeUpdate)
         .exempt_if(has_successors || Rollout::of(service) != Rollout::Done, Exemption::Rollout)
         .exempt_if(kept.len() != view.wanted(service), Exemption::Policy)
         .require(

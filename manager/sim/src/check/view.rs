@@ -46,12 +46,17 @@ impl<'a> ClusterView<'a> {
 
     /// Whether the user allows tasks with this specification on a node.
     pub(super) fn allows(self, spec: &TaskSpec, node: &str) -> bool {
+        let availability = self.state.node(NodeId::new(node)).map(|node| node.spec().availability());
+        availability == Some(Availability::Active) && self.matches_constraints(spec, node)
+    }
+
+    pub(super) fn matches_constraints(self, spec: &TaskSpec, node: &str) -> bool {
         let Some(node) = self.state.node(NodeId::new(node)) else { return false };
         let satisfies = |constraint: &String| match constraint.strip_prefix("node.hostname==") {
             Some(name) => name == node.id,
             None => node.spec().annotations().labels.contains_key(NODE_LABEL),
         };
-        node.spec().availability() == Availability::Active && spec.placement().constraints.iter().all(satisfies)
+        spec.placement().constraints.iter().all(satisfies)
     }
 
     /// Whether a process runs, and the managers still count on its task.
