@@ -20,6 +20,7 @@ const DISK_BYTES: u64 = 16 << 30;
 const PERIOD: Duration = Duration::from_secs(30);
 /// How long a whole copy may take.
 const COPY_DEADLINE: Duration = Duration::from_mins(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Writes the results into the document.
 pub(crate) fn measure() -> Result<()> {
@@ -80,10 +81,14 @@ fn database(lab: &Lab, row: &mut dyn FnMut(&str, String, &str)) -> Result<()> {
 
 /// Moves the volume to its standby. Returns the time from the end of the move until its former primary would take over.
 fn unprotected_seconds(lab: &Lab, standby: &str) -> Result<f64> {
-    skep(lab, &format!("volume move db {standby}"))?;
+    // The command would also wait for the database, while the new copy is already being made.
+    skep(lab, &format!("volume move --detach db {standby}"))?;
+    await_volume(lab, "db", |volume| volume["Node"] == standby && volume["State"] == "ready")?;
     let moved = Instant::now();
     await_standby(lab, "db")?;
-    Ok(moved.elapsed().as_secs_f64())
+    let unprotected = moved.elapsed();
+    retry(COPY_DEADLINE, POLL_INTERVAL, "the database", || skep(lab, "exec writer psql -qc checkpoint"))?;
+    Ok(unprotected.as_secs_f64())
 }
 
 /// Transactions per second without a limit.
@@ -123,12 +128,14 @@ fn idle_percent(lab: &Lab) -> Result<[f64; 2]> {
 }
 
 fn await_standby(lab: &Lab, name: &str) -> Result<()> {
-    retry(COPY_DEADLINE, Duration::from_millis(250), "the standby", || {
+    await_volume(lab, name, |volume| volume["Standby"]["Automatic"] == true && volume["Standby"]["Current"] == true)
+}
+
+fn await_volume(lab: &Lab, name: &str, is_ready: impl Fn(&Value) -> bool) -> Result<()> {
+    retry(COPY_DEADLINE, POLL_INTERVAL, "the volume", || {
         let listed = api(&lab.socket("n1"), "/swarm/volumes")?;
-        let is_ready = |volume: &Value| {
-            volume["Name"] == name && volume["Standby"]["Automatic"] == true && volume["Standby"]["Current"] == true
-        };
-        ensure!(listed.as_array().into_iter().flatten().any(is_ready), "{listed}");
+        let mut volumes = listed.as_array().into_iter().flatten();
+        ensure!(volumes.any(|volume| volume["Name"] == name && is_ready(volume)), "{listed}");
         Ok(())
     })
 }
