@@ -17,9 +17,11 @@ use crate::volumes::{self, Binding, Consumer, Mounters, Reach};
 /// Volumes of one node, and the slots that mount them.
 #[derive(Debug, Default)]
 pub struct VolumeGroup {
-    /// By name. One that only a node knows so far has no `meta`.
+    /// By id. One that only a node knows so far has no `meta`. Each of several replicas has an object of its own.
     pub volumes: BTreeMap<String, Volume>,
     users: BTreeMap<(OwnedServiceId, u64), Arc<Service>>,
+    /// A service with several replicas that mounts one of the volumes, and that volume.
+    replicated_user: Option<(String, String)>,
 }
 
 impl VolumeGroup {
@@ -36,17 +38,55 @@ impl VolumeGroup {
                 continue;
             }
             for user in users(state, mounters, &name) {
-                if user.reach != Reach::Cluster {
-                    return Err(MoveError::OnEachNode { volume: name, service: user.service.name().to_owned() });
+                let slots = match user.reach {
+                    Reach::Cluster => vec![user],
+                    Reach::Slot => group.add_replicas(state, mounters, &user.service, &name, &node_id)?,
+                    Reach::Directory | Reach::Node => return Err(on_each_node(&name, &user.service)),
+                };
+                for user in slots {
+                    found.extend(user.volumes_on(state, &node_id)?);
+                    group.users.insert((user.service.id().to_owned(), user.slot), user.service);
                 }
-                found.extend(user.volumes_on(state, &node_id)?);
-                group.users.insert((user.service.id().to_owned(), user.slot), user.service);
             }
             if group.volumes.len() > MAX_VOLUMES {
                 return Err(MoveError::TooManyVolumes(name));
             }
         }
         Ok(group)
+    }
+
+    /// Adds the objects that the replicas of a service have for a volume, and returns their slots. Fails if a replica
+    /// has other data with that name on another node.
+    fn add_replicas(
+        &mut self,
+        state: &State,
+        mounters: &Mounters<'_>,
+        service: &Service,
+        name: &str,
+        node_id: &str,
+    ) -> Result<Vec<VolumeUser>, MoveError> {
+        let with_name = state.volumes_with_prefix(name).take_while(|volume| volume.name() == name);
+        let mut slots = Vec::new();
+        for volume in with_name.filter(|volume| volume.service() == Some(service.name())) {
+            if volume.node_id != node_id || volume.kind() != VolumeKind::Slot {
+                return Err(on_each_node(name, service));
+            }
+            self.volumes.insert(volume.id.clone(), Volume::clone(volume));
+            slots.extend(followers(state, mounters, &volume.id));
+        }
+        self.replicated_user = Some((service.name().to_owned(), name.to_owned()));
+        Ok(slots)
+    }
+
+    /// Checks that only single tasks use the volumes, as a standby copy requires.
+    ///
+    /// # Errors
+    /// A service with several replicas mounts one of them.
+    pub fn require_single_users(&self) -> Result<(), MoveError> {
+        match self.replicated_user.clone() {
+            Some((service, volume)) => Err(MoveError::SeveralReplicas { volume, service }),
+            None => Ok(()),
+        }
     }
 
     /// The volumes that a recovery has to bring to one node. Unlike [`Self::of`], this includes those of single
@@ -91,7 +131,7 @@ impl VolumeGroup {
         let find =
             |id: &String| state.volume(VolumeId::new(id)).map(Arc::unwrap_or_clone).or_else(|| locate(state, id).ok());
         let volumes = ids.iter().filter_map(|id| Some((id.clone(), find(id)?)));
-        Self { volumes: volumes.collect(), users: users.collect() }
+        Self { volumes: volumes.collect(), users: users.collect(), replicated_user: None }
     }
 
     /// Each service with the slot that mounts a volume.
@@ -116,6 +156,11 @@ impl VolumeUser {
         let mut tied = Vec::new();
         for binding in &self.bindings {
             let other = match Consumer::of(&self.service).volume(state, binding, self.slot) {
+                // The name moves, and takes the objects of the replicas with it.
+                Some(own) if binding.reach == Reach::Slot && own.node_id == node_id => {
+                    let named = locate(state, &binding.source).ok().filter(|named| named.node_id == node_id);
+                    Some(named.unwrap_or_else(|| Volume::clone(&own)))
+                }
                 Some(stored) => Some(Volume::clone(&stored)),
                 None if binding.reach == Reach::Cluster => locate(state, &binding.source).ok(),
                 None => None,
@@ -131,6 +176,10 @@ impl VolumeUser {
         }
         Ok(tied)
     }
+}
+
+fn on_each_node(volume: &str, service: &Service) -> MoveError {
+    MoveError::OnEachNode { volume: volume.to_owned(), service: service.name().to_owned() }
 }
 
 /// The slots whose tasks run on the node of the volume with this id.

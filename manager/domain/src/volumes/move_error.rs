@@ -16,6 +16,8 @@ pub enum MoveError {
     Split { volume: String, nodes: String },
     #[error("service {service} has one volume {volume} on each node, and these can't move")]
     OnEachNode { volume: String, service: String },
+    #[error("service {service} mounts volume {volume} in several replicas")]
+    SeveralReplicas { volume: String, service: String },
     #[error("service {service} also uses {data} of node {node}, which can't move")]
     Tied { service: String, data: String, node: String },
     #[error("services tie volume {0} to more than {MAX_VOLUMES} others")]

@@ -193,6 +193,7 @@ pub(super) fn with_storage(state: &State, group: &VolumeGroup, record: VolumeMov
 /// Whether a node is to store a group where it can take snapshots.
 pub(super) fn needs_subvolume(state: &State, group: &VolumeGroup, node_id: &str) -> bool {
     failover_of(group.volumes.values()).is_some()
+        && group.require_single_users().is_ok()
         && group.slots().iter().all(|(service, _)| require_eligible(Consumer::of(service)).is_ok())
         && state.node(NodeId::new(node_id)).is_some_and(|node| unsupported_reason(state, &node).is_none())
 }

@@ -31,6 +31,15 @@ pub fn view(state: &State, record: VolumeMove) -> VolumeMoveView {
     view_at(state, record, at)
 }
 
+/// The volumes of a move as users know them, without the objects of replicas that share one of them.
+pub(super) fn names(state: &State, record: &VolumeMove) -> Vec<String> {
+    let is_of_replica = |id: &String| {
+        let volume = state.volume(VolumeId::new(id));
+        volume.is_some_and(|volume| volume.name() != id && record.volumes.iter().any(|other| other == volume.name()))
+    };
+    record.volumes.iter().filter(|id| !is_of_replica(id)).cloned().collect()
+}
+
 /// A move with its progress.
 pub fn view_at(state: &State, record: VolumeMove, now: UnixTime) -> VolumeMoveView {
     // A cancellation leaves no time in the record.
@@ -62,6 +71,6 @@ pub fn view_at(state: &State, record: VolumeMove, now: UnixTime) -> VolumeMoveVi
         is_overdue: record.phase() == MovePhase::Switched && now.since(record.checked_at()) > SWITCH_TIMEOUT,
         services: services.keys().map(|name| (*name).to_owned()).collect(),
         shortfalls: if has_ended { lacking.collect() } else { Vec::new() },
-        record: Some(record),
+        record: Some(VolumeMove { volumes: names(state, &record), ..record }),
     }
 }

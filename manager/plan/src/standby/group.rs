@@ -108,6 +108,7 @@ pub fn groups<'a>(
     {
         if !seen.contains(&first.id) {
             let group = VolumeGroup::of(state, mounters, first.clone());
+            let group = group.and_then(|group| group.require_single_users().map(|()| group));
             seen.extend(group.iter().flat_map(|group| group.volumes.keys().cloned()));
             groups.push((first, group.map(|group| StandbyGroup { state, mounters, first, group })));
         }
