@@ -121,3 +121,6 @@ mod tests {
         assert_eq!(NodeProblem::of_message("its daemon is not running"), None);
     }
 }
+
+/// Ends the error about a response that verification has refused.
+pub const NO_VERIFY_HINT: &str = "if that is intended, deploy with --no-verify";

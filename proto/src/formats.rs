@@ -22,6 +22,9 @@ pub const STANDBY_IMAGES: u32 = 7;
 /// scheduled backups.
 pub const VOLUME_CATALOGUE: u32 = 7;
 
+/// The wire version from which routers report replays and failing routes.
+pub const REPLAYS: u32 = 7;
+
 /// The oldest wire version that Skep works with.
 pub const OLDEST_WIRE: u32 = 6;
 

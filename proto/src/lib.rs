@@ -20,6 +20,7 @@ pub mod network;
 mod node;
 mod placeholder;
 mod port;
+mod replay;
 mod revision;
 pub mod secret_templates;
 mod stack;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_with::{As, DisplayFromStr};
+use skep_replay::{FailingRoute, Report, StackCheck};
 
 /// All that a router needs to serve requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,14 +45,20 @@ pub fn service_of(site: &str) -> &str {
 pub struct Site {
     /// The addresses that lead to it. A service that only authenticates requests for others has none.
     pub routes: Vec<HostPath>,
-    /// Host names that redirect to the host of the first route, with the same path and query.
+    /// Host names that redirect to the first route. A path gets the prefix of that route, unless it has it already.
     pub redirects: Vec<String>,
     /// Its ready tasks, by task id.
     pub tasks: BTreeMap<String, SocketAddr>,
     /// The traffic state of those that are not regular.
     #[serde(rename = "standings")]
     pub traffic_states: BTreeMap<String, TrafficState>,
-    /// The ids of those that serve HTTPS.
+    /// The version of each task during an update; a greater one is newer. Empty: all tasks are alike.
+    pub versions: BTreeMap<String, u64>,
+    /// The path prefixes whose requests may be replayed; `None`: all.
+    pub replay_paths: Option<Vec<String>>,
+    /// The order to replay requests for a deployment.
+    pub stack_check: Option<StackCheck>,
+    /// The ids of the tasks that serve HTTPS.
     pub tls_tasks: BTreeSet<String>,
     /// For how long after the loss of its last task requests wait for the next one.
     #[serde(rename = "hold")]
@@ -83,7 +90,9 @@ pub enum TrafficState {
     /// All.
     #[default]
     Regular,
-    /// Those that can be repeated at a regular task; all, if there is none.
+    /// Those that the other version answers with 404. Its successor serves.
+    Retiring,
+    /// Only replays, unless there is no better task.
     #[serde(rename = "Trial")]
     Canary,
     /// Those that no other task has taken while they were queued.
@@ -97,6 +106,11 @@ impl Site {
         self.traffic_states.get(task).copied().unwrap_or_default()
     }
 
+    pub(crate) fn sample_rules(&self) -> SampleRules {
+        let (paths, routes) = (self.replay_paths.clone(), self.routes.clone());
+        SampleRules { paths, routes, strip_prefix: self.strip_prefix, h2c: self.h2c }
+    }
+
     /// The tasks with the best traffic state, for a process that knows no traffic states.
     pub(crate) fn best_tasks(&self) -> BTreeMap<String, SocketAddr> {
         let best = self.tasks.keys().map(|id| self.traffic_state(id)).min();
@@ -105,6 +119,25 @@ impl Site {
             .filter(|(id, _)| Some(self.traffic_state(id)) == best)
             .map(|(id, at)| (id.clone(), *at))
             .collect()
+    }
+}
+
+/// The settings that decide which requests become samples, and in which form. After a change, the samples are invalid.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct SampleRules {
+    paths: Option<Vec<String>>,
+    routes: Vec<HostPath>,
+    strip_prefix: bool,
+    h2c: bool,
+}
+
+impl SampleRules {
+    pub(crate) fn allows(&self, path: &str) -> bool {
+        let is_below = |prefix: &String| {
+            let rest = path.strip_prefix(prefix.as_str());
+            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        self.paths.as_ref().is_none_or(|prefixes| prefixes.iter().any(is_below))
     }
 }
 
@@ -164,25 +197,21 @@ pub struct RouterStatus {
     pub busy: BTreeSet<String>,
     /// Why no router serves, in one sentence for users; `None`: one serves, or none is wanted.
     pub problem: Option<String>,
-    /// The services and tasks whose requests fail.
-    pub failures: Vec<RequestFailure>,
+    /// What the requests and their replays show.
+    pub verification: Verification,
 }
 
-/// The most failures that a router reports. Each is a fault in the facts of its node.
-pub const MAX_FAILURES: usize = 24;
+/// The most comparisons that a router reports.
+pub const MAX_REPORTS: usize = 128;
+/// The most failing routes that a router reports. Each is a fault in the facts of its node.
+pub const MAX_FAILING_ROUTES: usize = 24;
 
-/// Requests that fail.
+/// What a router knows about the health of its services. Each element has the name of its service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RequestFailure {
-    /// The name of the service.
-    pub site: String,
-    /// They fail at this task, and not at the others. `None`: most requests of the service fail.
-    pub task: Option<String>,
-    /// What tasks answer; 0: nothing.
-    pub status: u16,
-    /// For how long the requests of the service had failed when the router was sure of it.
-    pub unnoticed_seconds: u32,
-    /// Only the requests of the service that change data fail.
-    pub only_writes: bool,
+pub struct Verification {
+    /// The comparisons that the managers have to know of.
+    pub reports: Vec<(String, Report)>,
+    /// The routes at which the requests of clients fail.
+    pub failing_routes: Vec<(String, FailingRoute)>,
 }

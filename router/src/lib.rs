@@ -16,9 +16,8 @@
 //!    have it (`worker/src/router/mod.rs`); stops of tasks, orders and deployments wait for that.
 //! 4. The router accepts on the node's ports, and connects from the namespace of the ingress balancer, to routed tasks
 //!    only (`netdrv/plan/src/build/router.rs`).
-//! 5. It repeats what fails at a canary, and queues requests while a service has no task
-//!    (`router/src/tasks/send.rs`). Services and tasks that fail (`router/src/tasks/evidence.rs`) become facts of its
-//!    node.
+//! 5. It queues requests while a service has no task (`router/src/tasks/balancer.rs`). Failing routes and the results of
+//!    replays (`router/replay/src/lib.rs`) become facts of its node.
 //! 6. `manager/domain/src/routing/report.rs` tells lists, conditions and deployments whether a route is healthy.
 
 #![forbid(unsafe_code)]
@@ -36,8 +35,8 @@ mod tls_provider;
 mod traffic;
 
 pub use config::{
-    Challenge, Confidential, ForwardAuth, HostPath, KeyPair, MAX_FAILURES, RequestFailure, RouterConfig, RouterStatus,
-    Site, TrafficState, service_of, site_of_port,
+    Challenge, Confidential, ForwardAuth, HostPath, KeyPair, MAX_FAILING_ROUTES, MAX_REPORTS, RouterConfig,
+    RouterStatus, Site, TrafficState, Verification, service_of, site_of_port,
 };
 pub use control::process::{COMMAND, USER, run};
 pub use control::supervisor::{Error, Places, Wanted, stop, supervise};

@@ -41,8 +41,6 @@ pub(crate) struct Limits {
     pub(crate) task_stall: Duration,
     /// For a connection to a task, if another task can be tried. It permits one lost packet.
     pub(crate) connect: Duration,
-    /// For the response of a canary, after which a regular one gets the request.
-    pub(crate) canary_response: Duration,
 }
 
 impl Limits {
@@ -64,7 +62,6 @@ impl Limits {
             client_stall: Duration::from_secs(60),
             task_stall: Duration::from_secs(600),
             connect: Duration::from_millis(1200),
-            canary_response: Duration::from_secs(3),
         }
     }
 }

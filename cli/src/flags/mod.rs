@@ -5,3 +5,4 @@ pub(crate) mod daemon;
 pub(crate) mod health;
 pub(crate) mod input;
 pub(crate) mod parse;
+pub(crate) mod verification;

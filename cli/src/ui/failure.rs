@@ -1,6 +1,7 @@
 //! Explains why a service fails: the task, its node, and the end of its log.
 
 use futures::TryStreamExt;
+use jiff::{SignedDuration, Timestamp};
 use skep_client::tasks::TaskExt;
 use skep_client::{Client, Filters, LogOptions};
 use skep_model::conditions::TaskFailure;
@@ -13,6 +14,12 @@ use crate::ui::style::Tone;
 
 /// The last lines of a failed task's log that are shown.
 const LOG_LINES: u64 = 5;
+/// The lines that are searched for the output of a failed request: a few stack traces of Java.
+const SEARCHED_LINES: u64 = 1000;
+/// The first lines of that output that are shown.
+const REQUEST_LINES: usize = 12;
+/// Lines with less time between them belong to one request. Checks repeat their request less often.
+const REQUEST_GAP: SignedDuration = SignedDuration::from_millis(150);
 
 /// The tasks of a service, the newest first. `None` if they can't be read, which must not hide the failure itself.
 async fn tasks(client: &Client, service_id: &str) -> Option<Vec<Task>> {
@@ -36,14 +43,16 @@ pub(crate) async fn explain(client: &Client, service_id: &str, error: String) ->
 
 /// Describes the newest failed task with the end of its log. A reason that `preceding` contains is not repeated.
 async fn last(client: &Client, tasks: &[Task], preceding: &str) -> Option<String> {
-    let task = tasks.iter().find(|task| has_failed(task))?;
+    // A task that has failed its checks was stopped, or still runs.
+    let named = tasks.iter().find(|task| preceding.contains(&task.id));
+    let task = named.or_else(|| tasks.iter().find(|task| has_failed(task)))?;
     let mut names = NameCache::new(client, true);
     let service = names.service(&task.service_id).await;
     let mut text = format!("task {} on {}", task.slot_name(&service), names.node(&task.node_id).await);
     if !preceding.contains(&task.status.err) {
         text.push_str(&format!(": {}", task.status.err));
     }
-    for line in end_of_log(client, task, LOG_LINES).await.lines() {
+    for line in log_of(client, task, LOG_LINES).await.lines() {
         text.push_str(&format!("\n    {line}"));
     }
     Some(text)
@@ -61,14 +70,64 @@ pub(crate) fn recorded(when: &str, failure: &TaskFailure, width: usize) -> Strin
     text
 }
 
+/// The part of a task's log that explains its failure: the output of the request that its checks have repeated, or else
+/// its last `lines`.
+pub(crate) async fn log_of(client: &Client, task: &Task, lines: u64) -> String {
+    if !has_failed(task) {
+        let options = LogOptions { tail: Some(SEARCHED_LINES), timestamps: true, ..LogOptions::default() };
+        if let Some(output) = repeated_output(&read_log(client, task, &options).await) {
+            return output;
+        }
+    }
+    end_of_log(client, task, lines).await
+}
+
 /// The last lines of a task's log. Empty if it has none, as a task without a container.
 pub(crate) async fn end_of_log(client: &Client, task: &Task, lines: u64) -> String {
+    read_log(client, task, &LogOptions { tail: Some(lines), ..LogOptions::default() }).await
+}
+
+async fn read_log(client: &Client, task: &Task, options: &LogOptions) -> String {
     let mut log = Vec::new();
-    if let Ok(mut frames) = client.tasks().logs(task, &LogOptions { tail: Some(lines), ..LogOptions::default() }).await
-    {
+    if let Ok(mut frames) = client.tasks().logs(task, options).await {
         while let Ok(Some(frame)) = frames.try_next().await {
             log.extend_from_slice(&frame.bytes);
         }
     }
     String::from_utf8_lossy(&log).into_owned()
+}
+
+/// The start of the output of one request, in a log with timestamps. A task that fails a check gets only that request,
+/// again and again. So its output is the longest burst of lines that occurs several times, unlike a start or a shutdown.
+fn repeated_output(log: &str) -> Option<String> {
+    let (mut bursts, mut previous): (Vec<Vec<&str>>, Option<Timestamp>) = (Vec::new(), None);
+    for (time, text) in log.lines().filter_map(|line| line.split_once(' ')) {
+        let time: Timestamp = time.parse().ok()?;
+        match bursts.last_mut().zip(previous) {
+            Some((burst, previous)) if time.duration_since(previous) < REQUEST_GAP => burst.push(text),
+            _ => bursts.push(vec![text]),
+        }
+        previous = Some(time);
+    }
+    let is_repeated = |burst: &&Vec<&str>| bursts.iter().filter(|other| other.len() == burst.len()).count() >= 3;
+    let longest = bursts.iter().filter(is_repeated).max_by_key(|burst| burst.len())?;
+    Some(longest[..longest.len().min(REQUEST_LINES)].join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_output_of_a_repeated_request_is_found_between_start_and_shutdown() {
+        let request = ["Error: no table carts", "  at cart.js:3", "GET /cart 500"];
+        let (start, shutdown) = (["a", "b", "c", "listening"], ["bye"]);
+        let bursts: [&[&str]; 5] = [&start, &request, &request, &request, &shutdown];
+        let mut log = String::new();
+        for (second, burst) in bursts.into_iter().enumerate() {
+            log.extend(burst.iter().map(|line| format!("2027-01-01T00:00:0{second}.000000000Z {line}\n")));
+        }
+        assert_eq!(repeated_output(&log), Some(request.join("\n")));
+        assert_eq!(repeated_output("2027-01-01T00:00:00Z listening\n"), None);
+    }
 }

@@ -12,7 +12,7 @@ use super::value::expected;
 use super::{
     ALLOW_FROM, HTTP, HTTP_BASIC_AUTH, HTTP_CERTIFICATE, HTTP_COMPRESS, HTTP_DRAIN_TIMEOUT, HTTP_FORWARD_AUTH,
     HTTP_FORWARD_AUTH_HEADERS, HTTP_H2C, HTTP_HOLD_TIMEOUT, HTTP_MAX_BODY, HTTP_PORT, HTTP_READY, HTTP_REDIRECT,
-    HTTP_STICKY, HTTP_STRIP_PREFIX, HTTP_TASK_TLS, HTTP_TLS, Invalid, Labels, Value,
+    HTTP_REPLAY, HTTP_STICKY, HTTP_STRIP_PREFIX, HTTP_TASK_TLS, HTTP_TLS, Invalid, Labels, Value,
 };
 
 /// The domains for which no public CA signs (RFC 6761, RFC 6762, RFC 8375). The local CA signs for these only.
@@ -61,6 +61,8 @@ pub struct HttpSettings {
     pub drain_timeout: Duration,
     /// For how long after the loss of the last task requests wait for the next one.
     pub queue_timeout: Duration,
+    /// The path prefixes whose requests may be replayed; `None`: all.
+    pub replay_paths: Option<Vec<String>>,
 }
 
 impl HttpSettings {
@@ -90,6 +92,8 @@ impl HttpSettings {
             forward_auth_headers: HTTP_FORWARD_AUTH_HEADERS.read(labels).unwrap_or_default(),
             drain_timeout: HTTP_DRAIN_TIMEOUT.read(labels).0,
             queue_timeout: HTTP_HOLD_TIMEOUT.read(labels).0,
+            // An invalid value allows none.
+            replay_paths: HTTP_REPLAY.text(labels).map(|_| HTTP_REPLAY.read(labels).unwrap_or_default().0),
         })
     }
 
@@ -200,6 +204,27 @@ impl Value for ProbePath {
     }
 }
 
+/// Path prefixes without a final slash.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReplayPaths(Vec<String>);
+
+impl Value for ReplayPaths {
+    fn syntax() -> String {
+        "paths, such as /products,/api/search, or off".to_owned()
+    }
+
+    fn parse(text: &str) -> Result<Self, Invalid> {
+        if text == "off" {
+            return Ok(Self::default());
+        }
+        let prefix = |path: &str| {
+            let is_path = is_target(path) && !path.contains('?');
+            is_path.then(|| path.trim_end_matches('/').to_owned()).ok_or_else(expected::<Self>)
+        };
+        text.split(',').map(|path| prefix(path.trim())).collect::<Result<_, _>>().map(Self)
+    }
+}
+
 /// A DNS name in lower case, without a final dot. The first label may be `*`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub struct HostName(String);
@@ -234,6 +259,7 @@ impl Value for HostName {
     }
 
     fn parse(text: &str) -> Result<Self, Invalid> {
+        refuse_unicode(text)?;
         let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
         let domain = name.strip_prefix("*.").filter(|domain| domain.contains('.')).unwrap_or(&name);
         let is_label = |label: &str| {
@@ -269,6 +295,7 @@ impl Value for HttpAddress {
 
     fn parse(text: &str) -> Result<Self, Invalid> {
         let (host, path) = split_path(text);
+        refuse_unicode(host)?;
         let prefix = path.strip_suffix('/').unwrap_or(path);
         let is_segment = |segment: &str| is_word(segment, "-._~") && !matches!(segment, "." | "..");
         let is_prefix = prefix.len() <= MAX_PATH && prefix.split('/').skip(1).all(is_segment);
@@ -337,6 +364,20 @@ macro_rules! lists {
 }
 
 lists!(HostName, HttpAddress, FieldName);
+
+/// Refuses an internationalised name with the form in which clients send it (RFC 3492).
+fn refuse_unicode(name: &str) -> Result<(), Invalid> {
+    if name.is_ascii() || name.len() > MAX_HOST {
+        return Ok(());
+    }
+    let encode = |label: &str| match label.is_ascii() {
+        true => Some(label.to_owned()),
+        false => Some(format!("xn--{}", idna::punycode::encode_str(label)?)),
+    };
+    let labels: Option<Vec<String>> = name.to_lowercase().split('.').map(encode).collect();
+    let encoded = labels.and_then(|labels| HostName::parse(&labels.join(".")).ok());
+    encoded.map_or(Ok(()), |encoded| Err(Invalid::Syntax(format!("the Punycode form of that name: {encoded}"))))
+}
 
 /// Whether a text has letters, digits and the characters of `more` only, and at least one.
 fn is_word(text: &str, more: &str) -> bool {

@@ -31,7 +31,8 @@ pub use backup::BackupPlan;
 pub use callers::{Callers, Names, of_attachment};
 pub use check::{Error, check, limits_access, without_copies};
 pub use http::{
-    FieldName, HostName, HttpAddress, HttpProbe, HttpSettings, LOCAL_DOMAINS, ProbePath, ProbeRequest, Verifier,
+    FieldName, HostName, HttpAddress, HttpProbe, HttpSettings, LOCAL_DOMAINS, ProbePath, ProbeRequest, ReplayPaths,
+    Verifier,
 };
 pub use label::{Definition, InvalidLabel, Label, Labels, Object};
 pub use scaling::{Autoscaling, LoadGoals, ReplicaRange};

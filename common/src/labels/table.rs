@@ -8,8 +8,8 @@ use super::ports::{Addresses, Subnets};
 use super::socket::SocketRights;
 use super::{
     CpuSet, Cron, Definition, Device, DrainOrder, Failover, FieldName, HostName, HttpAddress, ImageDelay, Label,
-    LoadGoals, Missed, Names, Namespace, Object, Overlap, Period, ProbePath, ReadinessTimeout, Rebalance, ReplicaRange,
-    Size, UpdatePace, Value, Verifier, Zone,
+    LoadGoals, Missed, Names, Namespace, Object, Overlap, Period, ProbePath, ReadinessTimeout, Rebalance, ReplayPaths,
+    ReplicaRange, Size, UpdatePace, Value, Verifier, Zone,
 };
 
 /// Defines a [`Label`] for each row, and [`ALL`].
@@ -75,6 +75,9 @@ table! {
     /// With `auto`, an update verifies one new task before it starts further ones, and a start-first update stops the
     /// old task first if no node can run both. `skep stack deploy` sets this label when it chooses start-first.
     UPDATE: Option<UpdatePace> = "skep.update", on [Service];
+    /// Any text. The update that sets or changes it is not verified with HTTP requests, so it can deploy a maintenance
+    /// page. Later updates are verified again. Flag: `--no-verify`.
+    NO_VERIFY: Option<String> = "skep.update.no-verify", on [Service];
     /// The managers deploy a new image of the service's tag when its registry has had it under that tag for this long.
     /// With `0s`, they do so when they find it. Not for jobs.
     IMAGE_FOLLOW: Option<ImageDelay> = "skep.image.follow", on [Service];
@@ -136,6 +139,9 @@ table! {
     /// The path at which a new task has to answer with a status below 500, or `off`. Without this label, each port is
     /// asked for its first host name, and a task with a health check is not asked.
     HTTP_READY: Option<ProbePath> = "skep.http.ready", on [Service], needs HTTP;
+    /// The paths below which routers may replay a successful `GET` to verify a task, or `off`. Without this label, they
+    /// may replay any.
+    HTTP_REPLAY: Option<ReplayPaths> = "skep.http.replay", on [Service], needs HTTP;
     /// For how long after the loss of its last task the requests of a service wait for the next one; ten minutes
     /// at most.
     HTTP_HOLD_TIMEOUT: Period = "skep.http.hold-timeout", on [Service], default Period(Duration::from_secs(60)), needs HTTP;

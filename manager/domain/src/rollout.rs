@@ -3,8 +3,13 @@
 //! `Service.update_status` stores each state twice, for updates and for rollbacks, as Docker's API does. [`Rollout`] is
 //! the state without that difference. Its transitions are in `manager/plan/src/orchestrate/rollout.rs`.
 
+use skep_common::labels::HTTP;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, Service, ServiceRevision, ServiceSpec, UpdateConfig, UpdateState, UpdateStatus};
+use skep_proto::v1::{
+    FailureAction, PublishMode, Service, ServiceRevision, ServiceSpec, UpdateConfig, UpdateOrder, UpdateState,
+    UpdateStatus,
+};
+use skep_state::State;
 
 use crate::defaults;
 
@@ -156,9 +161,47 @@ fn has_not_worked(revision: &ServiceRevision) -> bool {
 /// The settings with which the tasks of a service are replaced now, for any cause.
 pub fn config(service: &Service) -> UpdateConfig {
     let spec = service.spec();
-    let mut config = defaults::update(if is_rollback(service) { spec.rollback.as_ref() } else { spec.update.as_ref() });
+    let given = if is_rollback(service) { spec.rollback.as_ref() } else { spec.update.as_ref() };
+    let mut config = match given {
+        None if has_managed_updates(spec) => managed_config(spec, is_rollback(service)),
+        given => defaults::update(given),
+    };
     if service.undoes_failure && !is_rollback(service) && Rollout::of(service) != Rollout::Done {
         config.set_failure_action(FailureAction::Rollback);
     }
     config
+}
+
+/// Whether a service has a host name and no update settings. It then gets those that protect its clients, whichever
+/// client deploys it.
+pub fn has_managed_updates(spec: &ServiceSpec) -> bool {
+    spec.update.is_none() && HTTP.text(&spec.annotations().labels).is_some()
+}
+
+fn managed_config(spec: &ServiceSpec, is_rollback: bool) -> UpdateConfig {
+    let mut config = if can_start_first(spec) { start_first_config(spec) } else { defaults::update(None) };
+    if !is_rollback {
+        config.set_failure_action(FailureAction::Rollback);
+    }
+    config
+}
+
+/// The default for a service whose canary routers verify. A quarter at a time needs little more memory, and ends in
+/// four steps.
+pub fn start_first_config(spec: &ServiceSpec) -> UpdateConfig {
+    let parallelism = spec.replicas().unwrap_or_default().div_ceil(4).max(1);
+    UpdateConfig { parallelism, order: UpdateOrder::StartFirst.into(), ..defaults::update(None) }
+}
+
+/// Whether the mode, the data and the ports of a service allow two tasks for one replica.
+pub fn can_start_first(spec: &ServiceSpec) -> bool {
+    spec.replicas().is_some()
+        && spec.task().container().exclusive_mounts().next().is_none()
+        && spec.endpoint().ports.iter().all(|port| port.mode() == PublishMode::Ingress)
+}
+
+/// Whether an update begins with one task, and stops first where there is no room.
+pub fn is_automatic(state: &State, service: &Service) -> bool {
+    let spec = service.spec();
+    state.settings(service).has_automatic_updates || (has_managed_updates(spec) && can_start_first(spec))
 }

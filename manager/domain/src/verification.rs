@@ -4,21 +4,23 @@
 //! A task *serves* from the report that it is ready. It is *verified* when it has served for the monitoring period, and
 //! its node has sent a heartbeat after that: a node that has just died reports no failure.
 //!
-//! A *failed check* shows that a running task does not do its work: it fails the probes of its node, routers see more
-//! errors there than at the old tasks, or one of its processes is killed for memory. The successor of a healthy task
+//! A *failed check* shows that a running task does not do its work: it fails the probes of its node, a router
+//! reproduces a regression there, or one of its processes is killed for memory. The successor of a healthy task
 //! does not serve while it fails a check, and has failed if that lasts.
 
 use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
+use skep_common::phrases::NO_VERIFY_HINT;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    FailedCheck, FailureAction, FailureReason, HealthState, Node, NodeState, RestartCondition, Service, Task,
-    TaskChange, TaskState, TaskStatus, TrafficState,
+    FailedCheck, FailureAction, FailureReason, HealthState, Node, NodeState, Regression, ReplacementCause,
+    RestartCondition, Service, Task, TaskChange, TaskState, TaskStatus, TrafficState,
 };
 use skep_state::State;
 
-use crate::facts::{are_credible, failed_requests, has_memory_kill};
+use crate::defaults;
+use crate::facts::{Comparison, has_memory_kill};
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_lost, is_silent, node_state};
 use crate::rollout::{self, Rollout};
 use crate::round::draft::Draft;
@@ -27,9 +29,13 @@ use crate::round::inputs::LeaderTime;
 /// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
 pub const IMAGE_TIMEOUT: Duration = Duration::from_mins(30);
 /// How long a task may fail a check that a slow start explains.
-const START_TIMEOUT: Duration = Duration::from_mins(2);
+pub const START_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long a task may answer with errors where its predecessor does not. Other services may still be updated.
 const ERRORS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after the monitoring period the replays of routers may delay a verification. A node could claim them for ever.
+const REPLAY_TIMEOUT: Duration = Duration::from_mins(1);
+/// The monitoring period of the tasks that follow a verified canary, unless the user has chosen one.
+const AFTER_CANARY_MONITOR: Duration = Duration::from_secs(2);
 /// The error of a task with [`FailedCheck::Memory`].
 pub const MEMORY_KILL: &str = "task: out of memory: one of its processes was killed";
 /// How long a rollout waits for the reports of a node. A node can stay slow for ever.
@@ -57,12 +63,15 @@ pub fn run(draft: &mut Draft<'_>) {
 /// Breaks if the task is monitored, and not due yet.
 fn advance(draft: &mut Draft<'_>, view: &State, service: &Service, task: &Task) -> ControlFlow<()> {
     let change = TaskChange { id: task.id.clone(), ..TaskChange::default() };
-    if let Some(failure_reason) = next_failure_reason(view, task, draft.now) {
+    if let Some(failure_reason) = next_failure_reason(view, service, task, draft.now) {
         draft.change_task(TaskChange { failure_reason: Some(failure_reason.into()), ..change });
         return ControlFlow::Continue(());
     }
     if task.health() == HealthState::Monitoring {
-        let monitored_until = task.serving_since() + rollout::config(service).monitor();
+        let monitored_until = task.serving_since() + monitoring_period(view, service, task);
+        if comparison(view, service, task).is_running && !has_passed(draft, monitored_until + REPLAY_TIMEOUT) {
+            return ControlFlow::Continue(());
+        }
         match confirmation(draft, view, task, task.serving_since()..monitored_until) {
             Confirmation::Received => {}
             Confirmation::Expected => return ControlFlow::Break(()),
@@ -84,7 +93,27 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service, task: &Task) 
     ControlFlow::Continue(())
 }
 
-/// Only the node can tell that its probes still fail. Failed requests and kills for memory need no confirmation.
+fn monitoring_period(state: &State, service: &Service, task: &Task) -> Duration {
+    let monitor = rollout::config(service).monitor();
+    let is_verified_canary =
+        |other: &Task| other.is_canary && other.is_verified() && other.spec_version == task.spec_version;
+    let follows_canary = !task.is_canary
+        && task.replaces().cause() == ReplacementCause::Update
+        && monitor == defaults::MONITOR
+        && rollout::is_automatic(state, service)
+        && state.tasks_of_service(service.id()).any(|other| is_verified_canary(other));
+    if follows_canary { AFTER_CANARY_MONITOR } else { monitor }
+}
+
+/// What the routers report about a canary. Empty for other tasks, and if the user has overruled it.
+pub fn comparison<'a>(state: &'a State, service: &Service, task: &Task) -> Comparison<'a> {
+    if traffic_state(task) != TrafficState::Canary || service.skips_verification {
+        return Comparison::default();
+    }
+    Comparison::of(state, |report| report.task_id == task.id)
+}
+
+/// Only the node can tell that its probes still fail. Regressions and kills for memory need no confirmation.
 fn has_failed_for_too_long(draft: &mut Draft<'_>, view: &State, task: &Task) -> bool {
     let deadline = failed_check_deadline(task, None);
     match task.active_failure_reason() {
@@ -186,7 +215,7 @@ pub fn failed_check_deadline(task: &Task, timeout: Option<Duration>) -> UnixTime
     }
 }
 
-/// Which requests a ready task gets. A failure reason does not change that: only further requests can end it.
+/// Which requests a ready task gets. A failure reason does not change that: only further replays can end it.
 pub fn traffic_state(task: &Task) -> TrafficState {
     match task.http_port {
         Some(_) if task.reported_failed_check() != FailedCheck::None => TrafficState::LastResort,
@@ -216,13 +245,13 @@ pub fn stays_unready(state: &State, task: &Task, reported: &TaskStatus) -> bool 
 }
 
 /// The failure reason of a task that follows from the facts of nodes. `None`: it stays as it is.
-fn next_failure_reason(state: &State, task: &Task, now: UnixTime) -> Option<FailureReason> {
+fn next_failure_reason(state: &State, service: &Service, task: &Task, now: UnixTime) -> Option<FailureReason> {
     // The reports may end only because the old tasks have stopped, or a router has restarted.
     let is_final = task.active_failure_reason().is_some() && failed_check_deadline(task, None) <= now;
     if is_final || task.observed() != TaskState::Running {
         return None;
     }
-    let found = task.must_pass_checks().then(|| failed_check_in_facts(state, task)).flatten();
+    let found = task.must_pass_checks().then(|| failed_check_in_facts(state, service, task)).flatten();
     let next = match (found, task.failure_reason.as_deref()) {
         (Some((failed_check, error)), Some(last)) if last.failed_check() == failed_check => {
             FailureReason { error, has_ended: false, ..last.clone() }
@@ -235,17 +264,14 @@ fn next_failure_reason(state: &State, task: &Task, now: UnixTime) -> Option<Fail
     (task.failure_reason.as_deref() != Some(&next)).then_some(next)
 }
 
-fn failed_check_in_facts(state: &State, task: &Task) -> Option<(FailedCheck, String)> {
+fn failed_check_in_facts(state: &State, service: &Service, task: &Task) -> Option<(FailedCheck, String)> {
     if has_memory_kill(state, task) {
         return Some((FailedCheck::Memory, MEMORY_KILL.to_owned()));
     }
-    let reports = (traffic_state(task) == TrafficState::Canary)
-        .then(|| failed_requests(state).filter(|report| report.fault.task_id == task.id))?;
-    let reports: Vec<_> = reports.collect();
-    let credible = are_credible(state, &reports, |node| task.node_id() == Some(node));
-    let worst = reports.iter().filter(|_| credible).max_by_key(|report| FailedCheck::of_status(report.fault.status))?;
-    let error = format!("task: requests {} on the new version (they succeed on the current one)", worst.outcome());
-    Some((FailedCheck::of_status(worst.fault.status), error))
+    let regression = comparison(state, service, task).regression(|node| task.node_id() == Some(node))?;
+    let (outcome, former) = (Regression::describe(&regression.route, regression.status), regression.reference_status);
+    let error = format!("task: {outcome} on the new version ({former} on the current one); {NO_VERIFY_HINT}");
+    Some((regression.failed_check(), error))
 }
 
 /// A heartbeat from this time on confirms the status of a task for a period. After a time without heartbeats, a session

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{RequestFailure, RouterConfig};
+use crate::config::{RouterConfig, Verification};
 use crate::traffic::Traffic;
 
 /// The longest order in bytes: enough for 50,000 certificates.
@@ -47,8 +47,8 @@ pub(super) struct Answer {
     pub(super) unusable: Vec<String>,
     /// The requests since the last answer, by service.
     pub(super) traffic: BTreeMap<String, Traffic>,
-    /// The services and tasks whose requests fail.
-    pub(super) failures: Vec<RequestFailure>,
+    /// What the requests and their replays show.
+    pub(super) verification: Verification,
     /// Why the order was not carried out.
     pub(super) failure: Option<String>,
 }

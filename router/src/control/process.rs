@@ -111,7 +111,8 @@ async fn serve_daemon(mut connection: Connection, server: &mut HttpServer) -> io
                 return Ok(());
             }
         }
-        (answer.busy, answer.traffic, answer.failures) = (server.busy(), server.take_traffic(), server.failures());
+        (answer.busy, answer.traffic) = (server.busy(), server.take_traffic());
+        answer.verification = server.verification();
         connection.send(&answer, &attached).await?;
     }
 }

@@ -21,11 +21,13 @@ use tokio::time::{sleep, timeout};
 use super::messages::{Answer, MAX_ANSWER, Order};
 use super::ports;
 use super::process::{self, COMMAND, USER};
-use crate::config::{RequestFailure, RouterConfig, RouterStatus};
+use crate::config::{RouterConfig, RouterStatus, Verification};
 use crate::traffic::TrafficTotals;
 
 /// How often processes are asked while a removed task is busy. The task's stop signal waits for the answer.
 const BUSY_INTERVAL: Duration = Duration::from_millis(50);
+/// How often they are asked while a comparison runs. Each new result is an entry in the managers' log.
+const COMPARISON_INTERVAL: Duration = Duration::from_millis(250);
 /// How often everything is checked, and a failed step is repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A router that is silent for this time has a problem. It may only be starved, so it is replaced much later.
@@ -115,6 +117,8 @@ pub async fn supervise(places: Places, mut wanted: watch::Receiver<Wanted>, stat
         if let Some(now) = reconciled {
             if !now.busy.is_empty() {
                 interval = BUSY_INTERVAL;
+            } else if now.verification.reports.iter().any(|(_, report)| report.is_running) {
+                interval = COMPARISON_INTERVAL;
             }
             if now.problem.is_some() && now.problem != status.borrow().problem {
                 tracing::warn!(problem = now.problem, "the router does not serve; trying again");
@@ -201,11 +205,11 @@ impl Supervisor {
             }
         }
         let busy = self.current.iter().chain(&self.others).flat_map(|process| process.busy.clone()).collect();
-        let failures = self.current.iter().flat_map(|process| process.failures.clone()).collect();
+        let verification = self.current.as_ref().map(|process| process.verification.clone()).unwrap_or_default();
         Some(RouterStatus {
             applied: self.applied,
             busy,
-            failures,
+            verification,
             problem: result.err().map(|error| error.to_string()),
         })
     }
@@ -328,7 +332,7 @@ struct RouterProcess {
     /// `None`: it has none, or that of an earlier daemon.
     config: Option<Arc<RouterConfig>>,
     busy: BTreeSet<String>,
-    failures: Vec<RequestFailure>,
+    verification: Verification,
     traffic: TrafficTotals,
     has_answered: bool,
 }
@@ -341,7 +345,7 @@ impl RouterProcess {
             accepts: false,
             config: None,
             busy: BTreeSet::new(),
-            failures: Vec::new(),
+            verification: Verification::default(),
             traffic,
             has_answered: false,
         }
@@ -392,7 +396,7 @@ impl RouterProcess {
         if !answer.unusable.is_empty() {
             tracing::error!(names = ?answer.unusable, "the router can't use the certificates of these names");
         }
-        (self.busy, self.failures) = (answer.busy, answer.failures);
+        (self.busy, self.verification) = (answer.busy, answer.verification);
         // The first answer has all requests of the time without a daemon, which would look like a peak.
         if std::mem::replace(&mut self.has_answered, true) {
             self.traffic.add(answer.traffic);

@@ -68,7 +68,9 @@ pub(crate) fn decide<'a>(
             let site = &routes.sites[*index].1;
             let scheme = if site.plain_http && !from.is_https { "http" } else { "https" };
             let first = site.routes.first().ok_or(Rejection::NoRoute)?;
-            return Ok(Decision::Redirect(format!("{scheme}://{}{target}", first.host)));
+            let has_prefix = path::after(&first.prefix, target.path()).is_some();
+            let prefix = if has_prefix { "" } else { &first.prefix };
+            return Ok(Decision::Redirect(format!("{scheme}://{}{prefix}{target}", first.host)));
         }
     };
     let site = &routes.sites[index].1;

@@ -7,6 +7,7 @@ pub(crate) mod etag;
 pub(crate) mod framing;
 pub(crate) mod headers;
 mod path;
+pub(crate) mod preflight;
 pub(crate) mod rejection;
 pub(crate) mod routes;
 pub(crate) mod upgrade;

@@ -8,7 +8,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::FutureExt;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, HOST, SET_COOKIE};
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response};
 use http_body_util::{BodyExt, Limited};
 use tokio::time::timeout;
 
@@ -17,10 +17,9 @@ use super::reply::Payload;
 use super::state::Routing;
 use crate::config::{Confidential, ForwardAuth};
 use crate::limits::{Limits, MAX_BUFFER};
-use crate::quota::subscriber;
 use crate::rules::headers::{FORWARDED_HOST, are_twins, has_item, items, prepare_response, remove_if, value};
 use crate::rules::rejection::Rejection;
-use crate::tasks::{Choice, Delivery, Upload, Visit, deliver};
+use crate::tasks::{Choice, Client, Delivery, Upload, deliver};
 
 /// Checks the password. The task gets the name of the user instead of it.
 pub(super) async fn basic(
@@ -68,9 +67,9 @@ pub(super) async fn forward(
     headers.insert("x-forwarded-method", value(request.method.as_str()));
     headers.insert("x-forwarded-uri", value(target));
     let is_http2 = routing.routes.sites[index].1.h2c;
-    let visit = Visit::new(subscriber(client), question.method(), question.uri());
-    let (balancer, choice) = (&routing.balancers[index], Choice { thread, preferred: None, is_safe: true, visit });
-    let how = Delivery { balancer, limits, is_http2, choice };
+    let choice = Choice { thread, preferred: None, client: Client::new(client, &request.headers) };
+    let (balancer, path) = (&routing.balancers[index], auth.path.split('?').next().unwrap_or_default());
+    let how = Delivery { balancer, limits, is_http2, choice, method: &Method::GET, path };
     let lease = balancer.lease_or_queue(choice).await.ok_or(Rejection::NoTask)?;
     let (mut response, mut lease) = timeout(limits.client_stall, deliver(how, lease, question, |_, _| {}))
         .await

@@ -32,10 +32,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use self::state::{Routing, ServerState};
-use crate::config::{RequestFailure, RouterConfig, Site};
+use crate::config::{RouterConfig, Site, Verification};
 use crate::limits::Limits;
 use crate::rules::routes::Routes;
-use crate::tasks::ReadyTasks;
+use crate::tasks::{ReadyTasks, replay};
 use crate::traffic::Traffic;
 
 /// A router without its connection to the daemon. Dropping it closes all connections.
@@ -67,7 +67,8 @@ impl HttpServer {
         };
         let threads: Arc<[ServingThread]> = (0..limits.threads).map(start_thread).collect::<io::Result<_>>()?;
         let maintained = ready.clone();
-        // It ends with its runtime.
+        // These end with their runtime.
+        threads[0].runtime.spawn(replay::run(ready.clone()));
         threads[0].runtime.spawn(async move {
             loop {
                 sleep(Duration::from_secs(1)).await;
@@ -114,8 +115,8 @@ impl HttpServer {
         self.ready.lock().busy()
     }
 
-    pub(crate) fn failures(&self) -> Vec<RequestFailure> {
-        self.ready.lock().failures()
+    pub(crate) fn verification(&self) -> Verification {
+        self.ready.lock().verification()
     }
 
     /// The requests since the last call, by service.

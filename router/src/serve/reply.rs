@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, Response, StatusCode};
-use hyper::body::{Body, Frame, SizeHint};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 
 use super::access_log::AccessLine;
@@ -17,7 +17,7 @@ use super::activity::Activity;
 use super::compress::Compressor;
 use crate::quota::Share;
 use crate::rules::rejection::Rejection;
-use crate::tasks::{Download, Lease, Stall};
+use crate::tasks::{Lease, Stall};
 
 /// A request from its head to the end of its response.
 pub(super) struct OpenRequest {
@@ -77,7 +77,7 @@ pub(super) enum Payload {
 }
 
 pub(super) struct TaskBody {
-    body: Download,
+    body: Incoming,
     lease: Lease,
     stall: Stall,
     compressor: Option<Box<Compressor>>,
@@ -86,7 +86,7 @@ pub(super) struct TaskBody {
 
 impl Payload {
     pub(super) fn of_task(
-        body: Download,
+        body: Incoming,
         mut lease: Lease,
         stall: Option<Duration>,
         compressor: Option<Box<Compressor>>,

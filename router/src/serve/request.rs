@@ -22,13 +22,12 @@ use super::compress::{self, Compressor, Negotiation};
 use super::reply::{OpenRequest, Payload, ReplyBody, page, rejection_page};
 use super::state::{Routing, ServerState};
 use crate::config::service_of;
-use crate::quota::subscriber;
 use crate::rules::decide::{Decision, Passage, decide, is_grpc};
 use crate::rules::framing::Framing;
 use crate::rules::headers::{self, Provenance, Sender, has_item, items, media_type, value};
 use crate::rules::rejection::Rejection;
-use crate::rules::{etag, upgrade};
-use crate::tasks::{Balancer, Choice, Delivery, Download, Lease, Upload, Visit, deliver};
+use crate::rules::{etag, preflight, upgrade};
+use crate::tasks::{Balancer, Choice, Client, Delivery, Lease, Upload, deliver};
 
 /// How long, and how much of the body, a refused HTTP/2 request is still read: more than a client sends before it has
 /// the response.
@@ -53,14 +52,22 @@ struct AdmittedRequest {
     head: Parts,
     passage: Passage,
     from: Provenance,
-    visit: Visit,
+    client: Client,
     balancer: Arc<Balancer>,
     lease: Lease,
     /// The tag of the task that the client's cookie names.
     preferred: Option<Vec<u8>>,
+    options: PassOptions,
+}
+
+/// How a request and its response are passed on.
+#[derive(Clone, Copy)]
+struct PassOptions {
     sticky: bool,
     compress: bool,
     h2c: bool,
+    /// See [`preflight`].
+    is_anonymous_preflight: bool,
 }
 
 /// Answers a request. The future is boxed, because an idle connection would keep the space for it.
@@ -179,12 +186,15 @@ impl ClientConnection {
             }
         };
         let (name, site) = &routing.routes.sites[passage.site];
-        open.service = Some(name.clone());
         if let Some(line) = &mut open.line {
             line.service = Some(service_of(name).to_owned());
         }
         open.share = Some(self.state.requests.take(Some(from.client)).ok_or(Rejection::Overloaded)?);
-        if let Some(users) = &site.basic_auth {
+        let is_anonymous_preflight =
+            site.basic_auth.is_some() && passage.upgrade.is_none() && preflight::is_preflight(&head, length);
+        if is_anonymous_preflight {
+            preflight::reduce_request(&mut head);
+        } else if let Some(users) = &site.basic_auth {
             Box::pin(authenticate::basic(&self.state.passwords, users, &mut head.headers, from.client)).await?;
         }
         if let Some(auth) = &site.forward_auth {
@@ -195,7 +205,7 @@ impl ClientConnection {
                 Continue(cookies) => open.cookies.extend(cookies),
             }
         }
-        let balancer = routing.balancers[passage.site].clone();
+        let (service, balancer) = (name.clone(), routing.balancers[passage.site].clone());
         let crate::config::Site { sticky, compress, h2c, max_body, .. } = *site;
         // A long request must not keep a replaced configuration in memory.
         drop(routing);
@@ -207,15 +217,14 @@ impl ClientConnection {
         if passage.upgrade.is_some() && !self.framing(|framing| framing.ends_with(open.number)) {
             return Err(Rejection::Upgrade);
         }
+        // What the router refuses is no load of the service, and must not scale it.
+        open.service = Some(service);
         let preferred = sticky.then(|| headers::cookie(&head.headers, &balancer.cookie)).flatten().map(Vec::from);
-        let is_safe = matches!(head.method, Method::GET | Method::HEAD)
-            && matches!(upload, Some(Upload::Kept(_)))
-            && passage.upgrade.is_none();
-        let visit = Visit::new(subscriber(from.client), &head.method, &head.uri);
-        let visit = if passage.is_grpc { visit.with_grpc() } else { visit };
-        let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe, visit };
+        let client = Client::new(from.client, &head.headers);
+        let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), client };
         let lease = balancer.lease_or_queue(choice).await.ok_or(Rejection::NoTask)?;
-        Ok(Continue(AdmittedRequest { head, passage, from, visit, balancer, lease, preferred, sticky, compress, h2c }))
+        let options = PassOptions { sticky, compress, h2c, is_anonymous_preflight };
+        Ok(Continue(AdmittedRequest { head, passage, from, client, balancer, lease, preferred, options }))
     }
 
     /// Passes an admitted request to a task.
@@ -225,15 +234,17 @@ impl ClientConnection {
         upload: Upload,
         open: &mut OpenRequest,
     ) -> Result<Response<Payload>, Rejection> {
-        let AdmittedRequest { mut head, passage, from, visit, balancer, lease, preferred, sticky, compress, h2c } =
-            request;
+        let AdmittedRequest { mut head, passage, from, client, balancer, lease, preferred, options } = request;
+        let PassOptions { sticky, compress, h2c, is_anonymous_preflight } = options;
         let negotiation = compress.then(|| Negotiation::new(&mut head.headers));
         if let Some(offer) = &passage.upgrade {
             upgrade::set(&mut head.headers, offer.clone());
         }
         let (limits, is_http2) = (&self.state.limits, (h2c || passage.is_grpc) && passage.upgrade.is_none());
-        let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe: false, visit };
-        let how = Delivery { balancer: &balancer, limits, is_http2, choice };
+        let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), client };
+        let method = head.method.clone();
+        let how =
+            Delivery { balancer: &balancer, limits, is_http2, choice, method: &method, path: passage.target.path() };
         let note = |task: &str, error: &dyn Error| open.line.iter_mut().for_each(|line| line.note_failure(task, error));
         let (mut response, mut lease) = deliver(how, lease, Request::from_parts(head, upload), note).await?;
         if passage.upgrade.is_some() {
@@ -243,7 +254,11 @@ impl ClientConnection {
         if let Some(line) = &mut open.line {
             line.task = Some(lease.task.id.clone());
         }
-        if sticky && preferred.as_deref() != Some(lease.task.tag.as_bytes()) {
+        if is_anonymous_preflight {
+            preflight::reduce_response(response.headers_mut());
+            return Ok(response.map(|_| Payload::Page(bytes::Bytes::new())));
+        }
+        if sticky && !lease.is_fallback && preferred.as_deref() != Some(lease.task.tag.as_bytes()) {
             let secure = if from.is_https { "; Secure" } else { "" };
             let cookie = format!("{}={}; Path=/; HttpOnly; SameSite=Lax{secure}", balancer.cookie, lease.task.tag);
             response.headers_mut().append(SET_COOKIE, value(cookie));
@@ -262,7 +277,7 @@ impl ClientConnection {
     /// Turns the response of a task into that for the client. `negotiation`: `None` without compression.
     fn prepare(
         &self,
-        mut response: Response<Download>,
+        mut response: Response<Incoming>,
         mut lease: Lease,
         negotiation: Option<Negotiation>,
     ) -> Response<Payload> {
@@ -288,7 +303,7 @@ impl ClientConnection {
     /// Takes the connection of a task that has accepted one of the protocols of `offer`.
     async fn switch(
         &self,
-        mut response: Response<Download>,
+        mut response: Response<Incoming>,
         offer: &HeaderValue,
         request: u64,
     ) -> Result<Response<Payload>, Rejection> {

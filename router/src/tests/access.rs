@@ -190,3 +190,31 @@ async fn a_task_with_tls_gets_each_host_name_in_its_handshake() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn a_preflight_needs_no_password_and_reveals_only_its_answer() -> Result<()> {
+    const PREFLIGHT: &str = "Origin: https://app.test\r\nAccess-Control-Request-Method: PUT\r\n";
+    let task = ManualTask::new().await?;
+    let rig = Rig::new(config([Site { basic_auth: Some([].into()), ..site("a", &[task.address]) }]))?;
+    for request in [head("OPTIONS", "a", ""), get("a", PREFLIGHT)] {
+        has(&rig.ask(request).await?, "1.1 401");
+    }
+    let headers = format!("{PREFLIGHT}X-Forwarded-User: root\r\nX-HTTP-Method-Override: DELETE\r\n");
+    let mut client = rig.send(head("OPTIONS", "a/items?delete=1", &headers)).await?;
+    let mut wire = task.accept().await?;
+    has(&wire.message().await?, "OPTIONS /items HTTP|origin: https://app.test|request-method: PUT|!root|!DELETE");
+    wire.send("HTTP/1.1 200 OK\r\nAccess-Control-Allow-Origin: *\r\nSet-Cookie: a\r\nContent-Length: 6\r\n\r\nsecret")
+        .await?;
+    has(&client.message().await?, "1.1 200|access-control-allow-origin: *|!cookie|!secret");
+    assert_eq!(rig.server.take_traffic()["0"].requests(), 1, "refused requests are no load of the service");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_redirect_keeps_the_prefix_of_its_route() -> Result<()> {
+    let rig = Rig::new(config([Site { redirects: vec!["tool.test".into()], ..site("site.test/tool", &[]) }]))?;
+    for (from, to) in [("", "/tool/"), ("a?b", "/tool/a?b"), ("tool/a", "/tool/a"), ("tools", "/tool/tools")] {
+        has(&rig.ask(get(&format!("tool.test/{from}"), "")).await?, &format!("location: http://site.test{to}\r"));
+    }
+    Ok(())
+}

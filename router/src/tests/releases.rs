@@ -1,17 +1,20 @@
-//! Canaries, tasks that fail beside others, and services without a task.
+//! Canaries, versions during an update, tasks that fail beside others, and services without a task.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use skep_net_testkit::{DEADLINE, eventually};
+use skep_replay::Subject;
 use tokio::io::AsyncReadExt;
 
 use super::http2::{HEADERS, WHOLE, frame, next, opening};
 use super::rig::{ManualTask, Rig, config, get, has, head, limits, mirror, site};
 use crate::limits::Limits;
-use crate::{RequestFailure, Site, TrafficState};
+use crate::{Site, TrafficState};
 
+const NOT_FOUND: &str = "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 const ERROR: &str = "HTTP/1.1 500 Error\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 
 /// Starts a task that answers each request with these bytes, and closes the connection. `None`: it never answers.
@@ -36,19 +39,23 @@ fn post() -> String {
     head("POST", "a", "Content-Length: 4\r\n") + "body"
 }
 
+/// The status of each regression at the router.
+fn regressions(rig: &Rig) -> Vec<u16> {
+    let reports = rig.server.verification().reports.into_iter();
+    reports.filter_map(|(_, report)| Some(report.regression?.status)).collect()
+}
+
 #[tokio::test]
 async fn no_client_notices_a_canary_that_fails() -> Result<()> {
     let half = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf";
-    for (response, status) in [(Some(ERROR), 500), (Some(""), 0), (Some(half), 0), (None, 0)] {
-        let (new, old) = (broken(response).await?, mirror("old").await?.0);
-        let canary_response = if response.is_some() { DEADLINE } else { Duration::from_millis(300) };
-        let rig = Rig::with(Limits { canary_response, ..limits() }, config([with(TrafficState::Canary, &[new, old])]))?;
-        let expected = [RequestFailure { site: "0".into(), task: Some(new.to_string()), status, ..<_>::default() }];
-        eventually("the verdict", async || {
+    for (response, status) in [(ERROR, 500), ("", 0), (half, 0), (NOT_FOUND, 404)] {
+        let (new, old) = (broken(Some(response)).await?, mirror("old").await?.0);
+        let rig = Rig::new(config([with(TrafficState::Canary, &[new, old])]))?;
+        eventually("the regression", async || {
             for request in [get("a", ""), get("a", ""), post()] {
                 has(&rig.ask(request).await?, "1.1 200|old: ");
             }
-            ensure!(rig.server.failures() == expected);
+            ensure!(regressions(&rig) == [status]);
             Ok(())
         })
         .await?;
@@ -57,37 +64,78 @@ async fn no_client_notices_a_canary_that_fails() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_canary_gets_only_safe_requests_while_there_is_another_task() -> Result<()> {
+async fn a_canary_gets_only_replays_while_there_is_another_task() -> Result<()> {
     let ((new, seen), old) = (mirror("new").await?, mirror("old").await?.0);
-    let rig = Rig::new(config([with(TrafficState::Canary, &[new, old])]))?;
-    for request in [post(), post()] {
+    let with_paths = |site| config([Site { replay_paths: Some(vec!["/shop".into()]), ..site }]);
+    let rig = Rig::new(with_paths(site("a", &[old])))?;
+    for request in [post(), get("a/shopping", ""), get("a/shop/1?q=x", "Cookie: id=7\r\nIf-None-Match: x\r\n")] {
         has(&rig.ask(request).await?, "old: ");
     }
-    // It gets each page that it has not answered yet, also out of turn.
-    for page in ["/a", "/b", "/c"] {
-        has(&rig.ask(format!("GET {page} HTTP/1.1\r\nHost: a\r\n\r\n")).await?, "new: ");
-    }
-    assert!(seen.lock().iter().all(|request| request.starts_with("GET")));
+    rig.server.configure(with_paths(with(TrafficState::Canary, &[new, old])), &[]);
+    eventually("the comparison", async || {
+        has(&rig.ask(get("a/shop/2", "")).await?, "old: ");
+        let reports = rig.server.verification().reports;
+        ensure!(matches!(&reports[..], [(_, report)] if report.routes == 1 && !report.is_running));
+        Ok(())
+    })
+    .await?;
+    let replays = seen.lock().clone();
+    assert_eq!(replays.len(), 1);
+    has(&replays[0], "GET /shop/1?q=x|cookie: id=7|skep-replay: 1|!if-none-match");
     rig.server.configure(config([with(TrafficState::Canary, &[new])]), &[]);
     has(&rig.ask(post()).await?, "new: ");
+    Ok(())
+}
+
+/// A service during an update, with the old tasks first.
+fn updating(old: &[SocketAddr], new: &[SocketAddr]) -> Site {
+    let versions = old.iter().map(|task| (task.to_string(), 1)).chain(new.iter().map(|task| (task.to_string(), 2)));
+    Site { versions: versions.collect(), ..site("a", &[old, new].concat()) }
+}
+
+#[tokio::test]
+async fn each_client_stays_with_one_version() -> Result<()> {
+    let (old, new) = (mirror("old").await?.0, mirror("new").await?.0);
+    let (rig, mut versions) = (Rig::new(config([updating(&[old], &[new])]))?, BTreeSet::new());
+    for browser in 0..20 {
+        let mut own = BTreeSet::new();
+        for _ in 0..4 {
+            own.insert(rig.ask(get("a", &format!("User-Agent: {browser}\r\n"))).await?.contains("new: "));
+        }
+        assert_eq!(own.len(), 1);
+        versions.extend(own);
+    }
+    assert_eq!(versions.len(), 2);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_file_that_only_the_other_version_has_is_found() -> Result<()> {
+    let (old, new) = (mirror("old").await?.0, broken(Some(NOT_FOUND)).await?);
+    let with_old =
+        |state| Site { traffic_states: [(old.to_string(), state)].into(), sticky: true, ..updating(&[old], &[new]) };
+    let rig = Rig::new(config([with_old(TrafficState::Retiring)]))?;
+    has(&rig.ask(get("a/app-1.js", "")).await?, "1.1 200|old: |!set-cookie");
+    has(&rig.ask(post()).await?, "1.1 404");
+    rig.server.configure(config([with_old(TrafficState::Canary)]), &[]);
+    has(&rig.ask(get("a/app-1.js", "")).await?, "1.1 404");
     Ok(())
 }
 
 #[tokio::test]
 async fn a_task_that_fails_beside_a_working_one_gets_no_more_requests() -> Result<()> {
     let rig = Rig::new(config([site("a", &[broken(Some(ERROR)).await?, mirror("good").await?.0])]))?;
-    eventually("the verdict", async || {
+    eventually("the ejection", async || {
         for _ in 0..10 {
-            rig.ask(get("a", "")).await?;
+            has(&rig.ask(get("a", "")).await?, "1.1 ");
         }
-        ensure!(rig.server.failures().iter().any(|failure| failure.task.is_some()));
+        ensure!(regressions(&rig) == [500]);
+        for request in [get("a", ""), get("a", ""), post(), post()] {
+            ensure!(rig.ask(request).await?.contains("good: "));
+        }
         Ok(())
     })
-    .await?;
-    for request in [get("a", ""), get("a", ""), post(), post()] {
-        has(&rig.ask(request).await?, "good: ");
-    }
-    Ok(())
+    .await
 }
 
 /// Starts a task that answers the start of each connection with these bytes.
@@ -103,7 +151,7 @@ async fn answering(bytes: &'static [u8]) -> Result<SocketAddr> {
 }
 
 #[tokio::test]
-async fn a_failed_handshake_counts_only_if_no_client_can_be_its_cause() -> Result<()> {
+async fn a_failed_handshake_is_not_queued_and_ejects_a_task_only_beside_a_working_one() -> Result<()> {
     const UNRECOGNIZED_NAME: &[u8] = b"\x15\x03\x03\0\x02\x02\x70";
     let with_tls =
         |route, tasks: &[SocketAddr]| Site { tls_tasks: [tasks[0].to_string()].into(), ..site(route, tasks) };
@@ -122,10 +170,9 @@ async fn a_failed_handshake_counts_only_if_no_client_can_be_its_cause() -> Resul
         let grpc = frame(HEADERS, WHOLE, 1, b"\x82\x86\x84\x01\x05http1\x0f\x10\x10application/grpc");
         next(&mut rig.send(opening(&[grpc])).await?, &[HEADERS]).await?;
         has(&rig.ask(get("mixed", "")).await?, "good: ");
-        let mut failures: Vec<_> =
-            rig.server.failures().into_iter().map(|failure| (failure.site, failure.task)).collect();
-        failures.sort();
-        ensure!(failures == [("2".into(), None), ("3".into(), Some(strict.to_string()))], "{failures:?}");
+        let reports = rig.server.verification().reports.into_iter();
+        let ejected: Vec<_> = reports.map(|(site, report)| (site, report.subject)).collect();
+        ensure!(ejected == [("3".into(), Subject::Task(strict.to_string()))], "{ejected:?}");
         Ok(())
     })
     .await

@@ -27,7 +27,7 @@ pub(super) struct Rig {
 /// Limits of which no timeout passes during a test. All idle connections release their buffers.
 pub(super) fn limits() -> Limits {
     let never = Duration::from_secs(600);
-    Limits { head: never, client_stall: never, connect: never, canary_response: never, buffered: 0, ..Limits::new(1) }
+    Limits { head: never, client_stall: never, connect: never, buffered: 0, ..Limits::new(1) }
 }
 
 impl Rig {

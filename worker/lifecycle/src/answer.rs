@@ -10,12 +10,14 @@ use crate::{FailedCheck, Readiness};
 /// What a task answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// A status below 500.
-    Good,
+    /// This status, which is none of the errors.
+    Good(u16),
     /// No page, but a response to a call of gRPC.
     OnlyGrpc,
-    /// This status, from 500.
+    /// This status: 400, 404, or one from 500.
     Error(u16),
+    /// No page without TLS, although routers are to connect without it.
+    OnlyTls,
     /// Nothing in time, or it has closed the connection.
     Silence,
 }
@@ -24,14 +26,30 @@ pub enum Answer {
 pub type Answers = BTreeMap<Option<u16>, Answer>;
 
 impl Answer {
+    /// The answer for a status of HTTP.
+    pub fn of_status(status: u16) -> Self {
+        if matches!(status, 400 | 404 | 500..) { Self::Error(status) } else { Self::Good(status) }
+    }
+
+    /// Whether it needs no comparison with the former version.
+    pub fn is_good(self) -> bool {
+        matches!(self, Self::Good(_))
+    }
+
+    /// Whether the application runs. Many APIs have no page at the path of the probe.
+    pub fn is_alive(self) -> bool {
+        matches!(self, Self::Good(_) | Self::OnlyGrpc | Self::Error(..500))
+    }
+
     /// A greater one is better. With 503, an application says on purpose that it has nothing there.
     pub fn quality(self) -> u8 {
         match self {
-            Self::Good => 4,
+            Self::Good(_) => 5,
+            Self::Error(..500) => 4,
             Self::OnlyGrpc => 3,
             Self::Error(503) => 2,
             Self::Error(_) => 1,
-            Self::Silence => 0,
+            Self::OnlyTls | Self::Silence => 0,
         }
     }
 
@@ -39,7 +57,8 @@ impl Answer {
     /// `is_overdue`: its readiness timeout has ended. `is_chosen`: the user has chosen the path.
     pub fn readiness(self, former: Option<Self>, is_overdue: bool, is_chosen: bool) -> Readiness {
         match (self, former) {
-            (Self::Good, _) | (Self::OnlyGrpc, None) => Readiness::Ready,
+            (Self::Good(_), _) | (Self::OnlyGrpc | Self::Error(..500), None) => Readiness::Ready,
+            (Self::OnlyTls, _) => Readiness::Failing(FailedCheck::OnlyTls),
             (_, Some(former)) if former.quality() <= self.quality() => Readiness::Ready,
             _ if !is_overdue => Readiness::Pending,
             (Self::Error(503), None) if !is_chosen => Readiness::Ready,
@@ -68,6 +87,7 @@ impl Readiness {
             FailedCheck::Silence => 2,
             FailedCheck::Error(502..=504) => 3,
             FailedCheck::Error(_) => 4,
+            FailedCheck::OnlyTls => 5,
         };
         match (self, last) {
             (Self::Failing(new), Self::Failing(old)) => stage(new) > stage(old),
@@ -84,11 +104,11 @@ mod tests {
     #[test]
     fn a_port_that_always_fails_excuses_only_itself() {
         let ports = |first, second| Answers::from([(None, first), (Some(9001), second)]);
-        let former = ports(Good, Error(500));
+        let former = ports(Good(200), Error(500));
         let judge = |answers| Readiness::of_ports(&answers, &former, true, false);
-        assert_eq!(judge(ports(Good, Error(500))), Readiness::Ready);
+        assert_eq!(judge(ports(Good(200), Error(500))), Readiness::Ready);
         assert_eq!(judge(ports(Error(500), Error(500))), Readiness::Failing(FailedCheck::Error(500)));
-        assert_eq!(judge(ports(Good, Silence)), Readiness::Failing(FailedCheck::Silence));
+        assert_eq!(judge(ports(Good(200), Silence)), Readiness::Failing(FailedCheck::Silence));
     }
 
     #[test]
@@ -102,16 +122,19 @@ mod tests {
         let (ready, failing) =
             ([Readiness::Ready; 2], |failed_check| [Readiness::Pending, Readiness::Failing(failed_check)]);
         for (what, own, former, expected) in [
-            ("a good release", Good, Some(Good), ready),
-            ("a bad one", Error(500), Some(Good), failing(FailedCheck::Error(500))),
-            ("a slow start", Error(503), Some(Good), failing(FailedCheck::Error(503))),
+            ("a good release", Good(200), Some(Good(200)), ready),
+            ("a bad one", Error(500), Some(Good(200)), failing(FailedCheck::Error(500))),
+            ("a wrong directory", Error(404), Some(Good(200)), failing(FailedCheck::Error(404))),
+            ("an API without a home page", Error(404), Some(Error(404)), ready),
+            ("the first deployment of that API", Error(404), None, ready),
+            ("a slow start", Error(503), Some(Good(200)), failing(FailedCheck::Error(503))),
             ("the database is down", Error(500), Some(Error(500)), ready),
             ("an API without a first page", Error(503), Some(Error(503)), ready),
             ("its first deployment", Error(503), None, [Readiness::Pending, Readiness::Ready]),
             ("its bad release", Error(500), Some(Error(503)), failing(FailedCheck::Error(500))),
             ("a gRPC server", OnlyGrpc, None, ready),
             ("its next release", OnlyGrpc, Some(OnlyGrpc), ready),
-            ("one that replaces a web server", OnlyGrpc, Some(Good), failing(FailedCheck::Silence)),
+            ("one that replaces a web server", OnlyGrpc, Some(Good(200)), failing(FailedCheck::Silence)),
             ("a first deployment that hangs", Silence, None, failing(FailedCheck::Silence)),
         ] {
             assert_eq!([false, true].map(|is_overdue| own.readiness(former, is_overdue, false)), expected, "{what}");

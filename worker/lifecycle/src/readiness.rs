@@ -27,4 +27,6 @@ pub enum FailedCheck {
     Error(u16),
     /// It does not answer.
     Silence,
+    /// It serves only HTTPS, and its service does not say so.
+    OnlyTls,
 }

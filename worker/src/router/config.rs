@@ -24,6 +24,7 @@ pub(super) fn of(
     silent: &SilentPeers,
 ) -> RouterConfig {
     let avoided = avoided_tasks(assignments, ingress, silent);
+    let retiring = retiring_tasks(assignments, ingress);
     let mut config = RouterConfig {
         generation: assignments.generation,
         trusted_proxies: settings.trusted_proxies.iter().filter_map(|subnet| subnet.parse().ok()).collect(),
@@ -39,11 +40,13 @@ pub(super) fn of(
                 let Some(HttpEndpoint { address, other_ports, has_tls }) = ready_at(endpoint, ingress) else {
                     continue;
                 };
+                let is_retiring = retiring.contains(endpoint.task_id.as_str());
+                let state = traffic_state(endpoint).or(is_retiring.then_some(TrafficState::Retiring));
                 for port in other_ports.into_iter().map(Some).chain([None]) {
                     let (site, id) = (tasks.entry((&endpoint.service_id, port)).or_default(), &endpoint.task_id);
                     site.tasks.insert(id.clone(), SocketAddr::new(address.ip(), port.unwrap_or(address.port())));
-                    site.traffic_states
-                        .extend(traffic_state(endpoint).map(|traffic_state| (id.clone(), traffic_state)));
+                    site.traffic_states.extend(state.map(|state| (id.clone(), state)));
+                    site.versions.insert(id.clone(), endpoint.spec_version);
                     site.tls_tasks.extend(has_tls.then(|| id.clone()));
                 }
             }
@@ -76,8 +79,21 @@ pub(super) fn of(
     config
 }
 
-/// The tasks on silent nodes whose services have a regular task elsewhere. A canary is no substitute: it gets only
-/// requests that a regular task can repeat.
+/// The tasks whose successors in an update serve clients already.
+fn retiring_tasks<'a>(assignments: &'a Assignments, ingress: &NetworkAssignment) -> BTreeSet<&'a str> {
+    let is_regular =
+        |endpoint: &ServiceEndpoint| traffic_state(endpoint).is_none() && ready_at(endpoint, ingress).is_some();
+    let replaced = assignments.kinds().filter_map(|kind| match kind {
+        Kind::Endpoint(new) if !new.replaced_task_id.is_empty() && is_regular(new) => {
+            Some(new.replaced_task_id.as_str())
+        }
+        _ => None,
+    });
+    replaced.collect()
+}
+
+/// The tasks on silent nodes whose services have a regular task elsewhere. A canary is no substitute: it is not
+/// verified.
 fn avoided_tasks<'a>(
     assignments: &'a Assignments,
     ingress: &NetworkAssignment,
@@ -139,7 +155,7 @@ fn site(
     assigned: &SiteAssignment,
     http: HttpSettings,
     port: Option<u16>,
-    Site { tasks, traffic_states, tls_tasks, .. }: Site,
+    Site { tasks, traffic_states, versions, tls_tasks, .. }: Site,
 ) -> Site {
     let is_own = |address: &String| !assigned.shadowed.contains(address);
     let routes = http
@@ -154,6 +170,10 @@ fn site(
         redirects: redirects.map(ToString::to_string).filter(is_own).collect(),
         tasks,
         traffic_states,
+        // After a rollback, tasks with the same content can have different numbers for good.
+        versions: if assigned.is_updating { versions } else { BTreeMap::new() },
+        replay_paths: http.replay_paths,
+        stack_check: assigned.stack_check.map(Into::into),
         tls_tasks,
         queue_timeout: if assigned.is_stopped { Duration::ZERO } else { http.queue_timeout },
         strip_prefix: http.strip_prefix,

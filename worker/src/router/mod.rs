@@ -5,6 +5,7 @@
 //! the facts before it: the tasks that still answer a request, and why the router does not serve.
 
 pub(crate) mod config;
+mod reports;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,10 +14,9 @@ use std::time::Duration;
 
 use skep_engine::Engine;
 use skep_netdrv::SilentPeers;
-use skep_proto::id::{OwnedNodeId, is_id};
-use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{PortConfig, RequestFault, RouterFault, node_fault};
-use skep_router::{Places, RequestFailure, RouterStatus, Wanted};
+use skep_proto::id::OwnedNodeId;
+use skep_proto::v1::{PortConfig, RouterFault, node_fault};
+use skep_router::{Places, RouterStatus, Verification, Wanted};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -99,7 +99,7 @@ impl RouterLoop {
             let in_kernel = if network.swarm.as_deref() == Some(self.node_id.as_str()) { network.applied } else { 0 };
             // A router that does not serve uses no task.
             let generation = if status.problem.is_some() { in_kernel } else { in_kernel.min(status.applied) };
-            self.report_failures(&status.failures);
+            self.report(&status.verification);
             let serves = Some((status.applied, status.problem.is_none()));
             if std::mem::replace(&mut served, serves) != serves {
                 self.engine.network().driver().check_listeners();
@@ -124,25 +124,11 @@ impl RouterLoop {
         }
     }
 
-    fn report_failures(&self, failures: &[RequestFailure]) {
+    fn report(&self, verification: &Verification) {
         let assignments = Arc::clone(&self.assigned.borrow());
-        let fault = |failure: &RequestFailure| {
-            let RequestFailure { ref site, ref task, status, unnoticed_seconds, only_writes } = *failure;
-            let service_id = assignments.kinds().find_map(|kind| match kind {
-                Kind::Site(assigned) if assigned.name == *site => Some(assigned.service_id.clone()),
-                _ => None,
-            })?;
-            let (task_id, status) = (task.clone().filter(|id| is_id(id)).unwrap_or_default(), status.into());
-            Some(node_fault::Kind::Requests(RequestFault {
-                service_id,
-                task_id,
-                status,
-                unnoticed_seconds,
-                only_writes,
-            }))
-        };
-        // The router's process is not trusted.
-        self.facts.set_faults(FaultSource::Requests, failures.iter().take(skep_router::MAX_FAILURES).filter_map(fault));
+        let (replays, faults) = reports::of(&assignments, verification);
+        self.facts.update(|facts| facts.replays = replays);
+        self.facts.set_faults(FaultSource::Requests, faults);
     }
 
     /// The kernel forwards the published port of a container before the router can accept a connection.

@@ -32,6 +32,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-health",
             "skep-lifecycle",
             "skep-net-paths",
+            "skep-replay",
         ],
     ),
     (
@@ -92,7 +93,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-net-paths", &[]),
     ("skep-tunnel", &["skep-net-kernel", "skep-net-paths"]),
     ("skep-resolver", &["skep-net-plan", "skep-net-kernel"]),
-    ("skep-router", &["skep-net-kernel", "skep-net-plan", "skep-resolver"]),
+    ("skep-replay", &["skep-proto"]),
+    ("skep-router", &["skep-net-kernel", "skep-net-plan", "skep-replay", "skep-resolver"]),
     ("skep-netdrv", &["skep-net-plan", "skep-net-kernel", "skep-resolver", "skep-tunnel"]),
     ("skep-net-testkit", &["skep-net-kernel"]),
     ("skep-doctor", &["skep-net-kernel", "skep-netdrv"]),

@@ -12,6 +12,7 @@ const PURE: &[&str] = &[
     "skep-stacks",
     "skep-health",
     "skep-lifecycle",
+    "skep-replay",
     "skep-nftables",
     "skep-net-plan",
 ];

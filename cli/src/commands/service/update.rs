@@ -12,6 +12,7 @@ use super::flags::CommonFlags;
 use super::spec::{container_mut, remove, replace_ports, set, signed, text, variable_name, words};
 use super::{WaitFlags, rollback, update_with_retry, wait};
 use crate::flags::parse;
+use crate::flags::verification::skip_verification;
 use crate::ui::output::line;
 use crate::ui::progress::Operation;
 
@@ -34,6 +35,9 @@ pub(crate) struct Args {
     /// Force update even if no changes require it
     #[arg(long)]
     force: bool,
+    /// Update even if requests fail on the new version, as with a maintenance page
+    #[arg(long)]
+    no_verify: bool,
     /// Rollback to previous specification
     #[arg(long)]
     rollback: bool,
@@ -139,6 +143,9 @@ async fn new_spec(client: &Client, args: &Args, mut spec: ServiceSpec) -> Result
     }
     args.remove.apply(client, &mut spec).await?;
     args.add.0.add(client, &mut spec).await?;
+    if args.no_verify {
+        skip_verification(&mut spec);
+    }
     Ok(spec)
 }
 

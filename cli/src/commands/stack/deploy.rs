@@ -19,6 +19,7 @@ use super::files::ComposeFlags;
 use super::plan::{self, Detail};
 use super::{git, watch};
 use crate::flags::parse;
+use crate::flags::verification::skip_verification;
 use crate::ui::changes::width;
 use crate::ui::output::{self, line};
 use crate::ui::prompt;
@@ -90,6 +91,9 @@ pub(crate) struct DeployFlags {
     /// What follows a failure in the five minutes after the deployment (default: x-skep.on_late_failure, or else keep)
     #[arg(long, value_name = "ACTION")]
     on_late_failure: Option<AfterFailure>,
+    /// Deploy even if requests fail on the new version, as with a maintenance page
+    #[arg(long)]
+    no_verify: bool,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -169,6 +173,9 @@ pub(super) async fn deploy(client: &Client, flags: &DeployFlags) -> Result<()> {
     let document = &mut request.document;
     document.on_failure = flags.on_failure.map_or(document.on_failure, OnFailure::from);
     document.on_late_failure = flags.on_late_failure.map(OnFailure::from).or(document.on_late_failure);
+    if flags.no_verify {
+        document.services.iter_mut().for_each(|service| skip_verification(&mut service.spec));
+    }
     let mut answer = client.stacks().deploy(stack, &request).await.map_err(|error| unanswered(stack, error))?;
     if answer.decision == DeployDecision::Unchanged && !answer.problems.is_empty() && !flags.revision.detach {
         // Its tasks may only be starting.

@@ -13,7 +13,7 @@ use skep_model::stack::{StackDetails, StackProgress};
 
 use crate::ui::bars::Bars;
 use crate::ui::progress::display::{Display, Status};
-use crate::ui::progress::{NotCompleted, Outcome, ProgressOutput, RECONNECT_TIMEOUT, warn_about_overlay};
+use crate::ui::progress::{NotCompleted, Outcome, ProgressOutput, RECONNECT_TIMEOUT, compared, warn_about_overlay};
 use crate::ui::style::Tone;
 use crate::ui::{changes, failure, output};
 
@@ -208,12 +208,15 @@ impl<'a> DeploymentWatcher<'a> {
 
     /// Draws the bar of a service; in a pipe, prints a line if it has changed.
     fn show(&mut self, progress: &StackProgress, name_width: usize) -> Result<()> {
-        let StackProgress { service, waits_for, wanted, running, error } = progress;
+        let StackProgress { service, waits_for, wanted, running, error, routes_compared } = progress;
         if !waits_for.is_empty() {
             return self.remark(format!("{service}: waiting for {}", waits_for.join(", ")));
         }
         if !error.is_empty() {
             self.remark(format!("{service}: {}", Tone::Bad.paint(error)))?;
+        }
+        if *routes_compared > 0 {
+            self.remark(format!("{service}: {}", compared(*routes_compared)))?;
         }
         let new = || Display::new(ProgressOutput::Named(service.clone()), self.bars.clone(), name_width);
         let display = self.services.entry(service.clone()).or_insert_with(new);
@@ -232,7 +235,7 @@ impl<'a> DeploymentWatcher<'a> {
         if log.is_empty() && !failed.failed_task_id.is_empty() {
             let read = async {
                 let task = self.client.tasks().get(&failed.failed_task_id).await.ok()?;
-                Some(failure::end_of_log(self.client, &task, LOG_LINES).await)
+                Some(failure::log_of(self.client, &task, LOG_LINES).await)
             };
             let text = tokio::time::timeout(LOG_TIMEOUT, read).await.ok().flatten().unwrap_or_default();
             log = text.lines().map(str::to_owned).collect();

@@ -178,6 +178,7 @@ impl<'a> Wait<'a> {
     }
 
     async fn run(mut self, revision: Option<u64>) -> Result<()> {
+        let mut has_compared = false;
         loop {
             let progress = self.poll().await?;
             let (name, newest) = (self.service.spec.name(), progress.revision);
@@ -190,6 +191,9 @@ impl<'a> Wait<'a> {
                 let zone = self.service.spec.label(TIME_ZONE.name).unwrap_or("UTC");
                 let text = format!("The next run starts at {} ({zone})", human::time_in_zone(next_run, zone));
                 return print(self.bars, self.display.note(&text));
+            }
+            if let Some(routes) = progress.routes_compared.filter(|_| !std::mem::replace(&mut has_compared, true)) {
+                print(self.bars, self.display.note(&compared(routes)))?;
             }
             if let Some(why) = stop_reason(&progress) {
                 bail!(failure::explain(self.client, &self.service.id, why).await);
@@ -333,6 +337,11 @@ fn unplaced_text(service: &str, Progress { running, wanted, unplaced, .. }: &Pro
     let hint =
         "the tasks start as soon as a node is suitable; add a node, or change replicas, constraints or reservations";
     Hinted::new(text, hint).to_string()
+}
+
+/// What the verification of a new version has covered.
+pub(crate) fn compared(routes: u32) -> String {
+    format!("{routes} {} compared", if routes == 1 { "route" } else { "routes" })
 }
 
 fn completion(tasks: u64) -> String {

@@ -140,6 +140,9 @@ pub struct Progress {
     /// Names a router that the managers can't reach.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub routes_warning: String,
+    /// The number of routes whose replayed requests the canary has answered. Absent until that comparison has ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub routes_compared: Option<u32>,
 }
 
 /// A task that can't run as specified, because no node is suitable.

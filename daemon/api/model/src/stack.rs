@@ -233,6 +233,8 @@ pub struct StackProgress {
     pub running: u64,
     /// An error of one of its tasks. Empty: there is none.
     pub error: String,
+    /// The number of routes whose replayed requests have succeeded. 0 until that comparison has ended.
+    pub routes_compared: u32,
 }
 
 /// The answer to `DELETE /stacks/{name}`.

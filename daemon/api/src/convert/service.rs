@@ -222,6 +222,7 @@ pub fn progress_out(progress: &v1::ServiceProgress) -> Progress {
         routes_pending: progress.routes_pending,
         routes_problem: progress.routes_problem.clone(),
         routes_warning: progress.routes_warning.clone(),
+        routes_compared: Some(progress.routes_compared).filter(|routes| *routes > 0),
         next_run: (progress.next_run_ns != 0).then(|| rfc3339(progress.next_run_ns)),
         tasks: progress.tasks.iter().map(task).collect(),
         unplaced: progress.unplaced.iter().map(unplaced).collect(),

@@ -101,8 +101,9 @@ pub(super) fn stack_out(view: v1::StackView) -> StackDetails {
         let failed_task_log = logs.remove(&deployment.number).unwrap_or_default().lines;
         RevisionDetails { failed_task_log, ..revision_out(deployment) }
     };
-    let progress = progress.into_iter().map(|v1::StackProgress { service, waits_for, wanted, running, error }| {
-        StackProgress { service, waits_for, wanted, running, error }
+    let progress = progress.into_iter().map(|of_service| {
+        let v1::StackProgress { service, waits_for, wanted, running, error, routes_compared } = of_service;
+        StackProgress { service, waits_for, wanted, running, error, routes_compared }
     });
     let revisions = deployments.into_iter().map(revision).collect();
     let dependencies = dependencies.into_iter().map(|(service, all)| (service, all.services)).collect();

@@ -103,5 +103,5 @@ pub(super) fn checked_digest(digest: String) -> Result<String, Error> {
 
 /// The status of an error of HTTP. Any other number becomes 0, which stands for no answer.
 pub(super) fn error_status(status: u32) -> u32 {
-    if (500..1000).contains(&status) { status } else { 0 }
+    if (400..1000).contains(&status) { status } else { 0 }
 }

@@ -2,6 +2,7 @@
 
 use skep_common::text;
 use skep_domain::facts::subject;
+use skep_domain::routing;
 use skep_domain::volumes::has_catalogue;
 use skep_domain::volumes::moves::{MAX_MOVES, MAX_VOLUMES};
 use skep_proto::formats::{DISK_CONSUMERS, STANDBY_IMAGES};
@@ -10,7 +11,8 @@ use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{
     BackupFault, CertificateFault, ClockFault, DiskConsumer, DiskConsumerKind, DiskFault, DiskState, FirewallFault,
     FloatingReport, ImageAnswer, ImageFault, LimitFault, LostWrites, MemoryFault, MissingImage, MoveFacts, MoveReport,
-    NetworkFault, NodeFacts, NodeFault, OverlayFault, RequestFault, RouterFault, StandbyFacts, StandbyReport,
+    NetworkFault, NodeFacts, NodeFault, OverlayFault, Regression, ReplayReport, RequestFault, RouterFault,
+    StandbyFacts, StandbyReport,
 };
 
 use super::checked::{MAX_NAME_CHARS, Reporter, error_status};
@@ -36,8 +38,10 @@ const MAX_BUSY_TASKS: usize = 1000;
 const MAX_SILENT_NODES: usize = 32;
 /// The most nodes to which one node gets a relay.
 const MAX_BLOCKED_NODES: usize = 256;
-/// The longest time that a router needs to notice that a service fails.
-const MAX_UNNOTICED_SECONDS: u32 = 120;
+/// The most comparisons of a router, as honest nodes report.
+const MAX_REPLAYS: usize = 128;
+/// The most characters of a route, as honest nodes report.
+const MAX_ROUTE_CHARS: usize = 210;
 
 /// The facts, as those of the sender.
 pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
@@ -52,6 +56,7 @@ pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
         floating,
         mut busy_task_ids,
         mut blocked_node_ids,
+        replays,
     } = facts;
     // A lie only sends the node's own traffic through a relay.
     blocked_node_ids.truncate(MAX_BLOCKED_NODES);
@@ -63,6 +68,7 @@ pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
     NodeFacts {
         busy_task_ids,
         blocked_node_ids,
+        replays: replays.into_iter().take(MAX_REPLAYS).filter_map(|report| checked_replay(report, source)).collect(),
         floating: floating.map(checked_floating),
         id: source.node_id.to_string(),
         meta: None,
@@ -151,6 +157,31 @@ fn checked_standby(facts: StandbyFacts, source: &Reporter<'_>) -> StandbyFacts {
     StandbyFacts { unsupported: text::line(&unsupported, MAX_FAULT_CHARS), copies, unanswered_epochs }
 }
 
+/// Whether the sender has a router that connects to a service.
+fn may_report_on(service_id: &str, source: &Reporter<'_>) -> bool {
+    let state = source.state;
+    let service = state.service(ServiceId::new(service_id));
+    service.is_some_and(|service| state.settings(&service).http.is_some())
+        && state.node(source.node_id).is_some_and(|node| routing::runs_router(state, &node))
+        && routing::stack_check::has_replays(state)
+}
+
+/// A lie can fail an update, as that of a node with a new task can.
+fn checked_replay(report: ReplayReport, source: &Reporter<'_>) -> Option<ReplayReport> {
+    let ReplayReport { service_id, task_id, stack_check, routes, is_running, regression } = report;
+    let has_subject = match stack_check {
+        Some(_) => task_id.is_empty(),
+        None => source.state.task(TaskId::new(&task_id)).is_some_and(|task| task.service_id == service_id),
+    };
+    let regression = regression.map(|Regression { route, status, reference_status }| Regression {
+        route: text::line(&route, MAX_ROUTE_CHARS),
+        status: error_status(status),
+        reference_status: reference_status.clamp(200, 299),
+    });
+    let is_valid = has_subject && may_report_on(&service_id, source);
+    is_valid.then_some(ReplayReport { service_id, task_id, stack_check, routes, is_running, regression })
+}
+
 /// One fault for each subject, in a fixed order. The managers set the times.
 fn checked_faults(faults: Vec<NodeFault>, source: &Reporter<'_>) -> Vec<NodeFault> {
     let check =
@@ -196,19 +227,14 @@ fn checked_fault(kind: Kind, source: &Reporter<'_>) -> Option<Kind> {
             let fault = LimitFault { task_id, container_id, processes };
             is_own.then_some(Kind::Limit(fault))?
         }
-        // One such report alone causes only a condition: see `facts::are_credible`.
-        Kind::Requests(RequestFault { service_id, task_id, status, unnoticed_seconds, only_writes }) => {
-            let state = source.state;
-            let is_routed = state
-                .service(ServiceId::new(&service_id))
-                .is_some_and(|service| state.settings(&service).http.is_some());
-            let is_own = task_id.is_empty()
-                || state.task(TaskId::new(&task_id)).is_some_and(|task| task.service_id == service_id);
-            let is_router =
-                state.node(source.node_id).is_some_and(|node| skep_domain::routing::runs_router(state, &node));
-            let (status, unnoticed_seconds) = (error_status(status), unnoticed_seconds.min(MAX_UNNOTICED_SECONDS));
-            let fault = RequestFault { service_id, task_id, status, unnoticed_seconds, only_writes };
-            (is_routed && is_own && is_router).then_some(Kind::Requests(fault))?
+        // One such report alone causes only a condition: see `FailedRoute::is_credible`.
+        Kind::Requests(RequestFault { service_id, route, status, failures, has_several_clients, gap_seconds }) => {
+            // Routers of earlier versions report no route.
+            let is_valid = !route.is_empty() && may_report_on(&service_id, source);
+            let (route, status) = (text::line(&route, MAX_ROUTE_CHARS), error_status(status));
+            let failures = failures.min(RequestFault::ENOUGH_FAILURES);
+            let fault = RequestFault { service_id, route, status, failures, has_several_clients, gap_seconds };
+            is_valid.then_some(Kind::Requests(fault))?
         }
         Kind::Overlay(OverlayFault { node_ids, encrypted_node_ids, isolated }) => {
             let (node_ids, encrypted_node_ids) =

@@ -5,6 +5,7 @@
 
 use std::ops::Deref;
 
+use skep_common::labels::NO_VERIFY;
 use skep_domain::rollout::{self, Rollout};
 use skep_domain::services::canonical::{is_same_task, replaces_tasks, same_meaning};
 use skep_proto::id::ServiceId;
@@ -93,10 +94,19 @@ fn status_after(service: &Service, next: &ServiceSpec) -> Option<UpdateStatus> {
     Some(if may_move_tasks { rollout::new_update() } else { status })
 }
 
+/// Clients send the labels of a service again with each update, so only a new value counts for a new version.
+fn skips_verification(service: &Service, next: &ServiceSpec) -> bool {
+    let Some(value) = NO_VERIFY.text(&next.annotations().labels) else { return false };
+    let is_new = NO_VERIFY.text(service.labels()) != Some(value);
+    is_new || (service.skips_verification && !replaces_tasks(service.spec(), next))
+}
+
 impl Valid<ServiceSpec> {
     /// A new service with this specification.
     pub fn into_service(self, id: &ServiceId, created_by: &str) -> Service {
-        Service { id: id.to_string(), spec: Some(self.0), changed_by: created_by.to_owned(), ..Service::default() }
+        let skips_verification = NO_VERIFY.text(&self.0.annotations().labels).is_some();
+        let (id, changed_by) = (id.to_string(), created_by.to_owned());
+        Service { id, spec: Some(self.0), changed_by, skips_verification, ..Service::default() }
     }
 
     /// The service with this specification instead of its own, which is kept as the previous one. `changed_by`: see
@@ -115,6 +125,7 @@ impl Valid<ServiceSpec> {
             (service.spec.clone(), service.spec_version)
         };
         Service {
+            skips_verification: skips_verification(service, &self.0),
             revision: service.revision + u64::from(!is_same),
             history: if is_same { service.history.clone() } else { history(service) },
             has_run: service.has_run && service.spec().task() == self.0.task() && service.spec().mode == self.0.mode,

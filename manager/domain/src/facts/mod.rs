@@ -3,6 +3,7 @@
 //! A node always reports all its facts, so a report can be repeated or lost without harm. Facts end with their node.
 //! They stay while the node is down, and describe the time before then.
 
+mod requests;
 mod taint;
 mod tasks;
 
@@ -14,9 +15,10 @@ use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{Action, Node, NodeFacts, NodeFault};
 use skep_state::State;
 
+pub use requests::{Comparison, FailedRoute, failed_routes, replay_reports};
 pub use taint::{Taint, taint, taint_of};
 pub use taint::{has_failed_disk, is_stuck, prevents_starts};
-pub use tasks::{FailedRequests, are_credible, failed_requests, has_memory_kill};
+pub use tasks::has_memory_kill;
 
 /// What the managers know about the facts of a node.
 #[derive(Debug, Clone, PartialEq)]
@@ -51,9 +53,9 @@ pub fn change(state: &State, reported: &NodeFacts, now: UnixTime) -> Option<Acti
     (stored.as_deref() != Some(&next)).then(|| Action::put(next))
 }
 
-/// The kind of a fault and its volume or container. A node has at most one fault for each subject.
-pub fn subject(fault: &NodeFault) -> Option<(u8, &str)> {
-    Some(match fault.kind.as_ref()? {
+/// The kind of a fault and its volume, container or route. A node has at most one fault for each subject.
+pub fn subject(fault: &NodeFault) -> Option<(u8, &str, &str)> {
+    let (kind, name): (u8, &str) = match fault.kind.as_ref()? {
         Kind::Disk(disk) => (0, disk.volume.as_str()),
         Kind::Memory(_) => (1, ""),
         Kind::Clock(_) => (2, ""),
@@ -64,10 +66,11 @@ pub fn subject(fault: &NodeFault) -> Option<(u8, &str)> {
         Kind::Router(_) => (7, ""),
         Kind::Firewall(_) => (8, ""),
         Kind::Image(_) => (20, ""),
-        Kind::Requests(fault) => (21, if fault.task_id.is_empty() { &fault.service_id } else { &fault.task_id }),
+        Kind::Requests(fault) => return Some((21, &fault.service_id, &fault.route)),
         Kind::Limit(limit) => (
             10 + u8::from(limit.processes),
             if limit.task_id.is_empty() { &limit.container_id } else { &limit.task_id },
         ),
-    })
+    };
+    Some((kind, name, ""))
 }

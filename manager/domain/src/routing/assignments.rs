@@ -6,17 +6,28 @@ use skep_proto::v1::{HostAssignment, Service, SiteAssignment};
 use skep_state::{Difference, State};
 
 use super::secrets::{self, OwnCertificate};
+use super::stack_check;
 use super::table::{RouteTable, RoutedService, Signer};
+use crate::rollout::Rollout;
 
 /// Whether the assignments of routers may differ between two states.
 pub fn may_differ(difference: &Difference) -> bool {
     let is_routed = |service: &&Service| !service.removing && service.spec().task_http_port().is_some();
     let of_services = difference.services.iter().any(|(old, new)| {
-        let [old, new] = [old, new]
-            .map(|version| version.as_deref().filter(is_routed).map(|service| (service.labels(), is_stopped(service))));
+        let [old, new] = [old, new].map(|version| {
+            let service = version.as_deref().filter(is_routed)?;
+            Some((service.labels(), is_stopped(service), is_updating(service), service.revision))
+        });
         old != new
     });
-    of_services || difference.routing || difference.cluster || difference.has_files()
+    let of_stacks = difference.stacks.iter().any(|(old, new)| {
+        let [old, new] = [old, new].map(|version| {
+            let stack = version.as_deref()?;
+            Some((stack_check::of_stack(stack)?, stack.work().steps.len()))
+        });
+        old != new
+    });
+    of_services || of_stacks || difference.routing || difference.cluster || difference.has_files()
 }
 
 /// The services and the host names. Both are empty if no router is needed.
@@ -30,6 +41,10 @@ fn is_stopped(service: &Service) -> bool {
     service.spec().replicas() == Some(0)
 }
 
+fn is_updating(service: &Service) -> bool {
+    Rollout::of(service) != Rollout::Done
+}
+
 fn site(state: &State, table: &RouteTable, RoutedService { service, http }: &RoutedService) -> SiteAssignment {
     let mut labels = service.labels().clone();
     labels.retain(|label, _| HttpSettings::uses(label));
@@ -40,6 +55,8 @@ fn site(state: &State, table: &RouteTable, RoutedService { service, http }: &Rou
         name: service.name().to_owned(),
         labels,
         is_stopped: is_stopped(service),
+        is_updating: is_updating(service),
+        stack_check: stack_check::of_service(state, service),
         shadowed: shadowed.map(|address| address.to_string()).collect(),
         // Without users, routers admit nobody.
         users: http.basic_auth.as_deref().and_then(users).unwrap_or_default(),

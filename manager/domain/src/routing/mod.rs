@@ -12,9 +12,10 @@ pub mod record;
 pub mod report;
 mod secrets;
 pub mod settings;
+pub mod stack_check;
 mod table;
 pub mod traefik;
 
 pub use floating::with_sole_voter;
 pub use table::{AppliedRoutes, acknowledgements};
-pub use table::{RouteTable, router_fails_since, runs_router, unattended_routers};
+pub use table::{RouteTable, router_fails_since, routers, runs_router, unattended_routers};

@@ -108,7 +108,7 @@ pub fn router_fails_since(state: &State, node_id: &NodeId) -> Option<UnixTime> {
 }
 
 /// The ready nodes that run a router while there are routes.
-pub(crate) fn routers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
+pub fn routers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
     state.nodes().filter(|node| node_state(node) == NodeState::Ready && runs_router(state, node))
 }
 

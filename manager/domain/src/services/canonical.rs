@@ -63,7 +63,9 @@ pub fn same_meaning(one: &ServiceSpec, other: &ServiceSpec) -> bool {
 /// The form of a specification that is equal for all that mean the same.
 pub fn canonical(spec: &ServiceSpec) -> ServiceSpec {
     let policy = |config: Option<&UpdateConfig>| {
-        Some(defaults::update(config)).filter(|config| *config != defaults::update(None))
+        // With a host name, the absence of settings means other ones than Docker's defaults.
+        let is_default = |config: &UpdateConfig| *config == defaults::update(None) && spec.task_http_port().is_none();
+        config.map(|config| defaults::update(Some(config))).filter(|config| !is_default(config))
     };
     let mut endpoint = spec.endpoint().clone();
     for port in &mut endpoint.ports {

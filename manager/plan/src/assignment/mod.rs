@@ -19,7 +19,7 @@ mod tunnel;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_common::labels::ports;
+use skep_common::labels::{HTTP, HTTP_READY, ports};
 use skep_domain::defaults;
 use skep_domain::routing::{self, record};
 use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId};
@@ -172,10 +172,14 @@ fn task_assignment(state: &State, task: &Task) -> Assignment {
     Assignment { kind: Some(Kind::Task(Box::new(assigned))) }
 }
 
-/// The labels of a service without those that have become [`PortConfig::host_ips`].
+/// The labels of a service without those that have become [`PortConfig::host_ips`], and with the effect of
+/// `--no-verify`.
 fn labels_for_nodes(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.labels().clone();
     labels.retain(|label, _| !ports::is_address_label(label));
+    if service.skips_verification && HTTP.text(&labels).is_some() {
+        HTTP_READY.set(&mut labels, "off");
+    }
     labels
 }
 

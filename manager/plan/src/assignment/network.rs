@@ -173,6 +173,8 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
         task.id
     );
     let is_ingress = state.ingress().is_some_and(|ingress| ingress.id() == network_id);
+    let is_routed = is_ingress && task.http_port.is_some();
+    let is_update = task.replaces().cause() == skep_proto::v1::ReplacementCause::Update;
     let endpoint = ServiceEndpoint {
         task_id: task.id.clone(),
         service_id: task.service_id.clone(),
@@ -188,6 +190,8 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
             .filter(|_| is_ingress)
             .map(|port| if port == 0 { task.status().http_port } else { port }),
         http_listeners: task.http_listeners.clone().filter(|_| is_ingress),
+        spec_version: if is_routed { task.spec_version } else { 0 },
+        replaced_task_id: if is_routed && is_update { task.replaces().task_id.clone() } else { String::new() },
         // The predecessor of a prepared task may have the same name, and only that one answers.
         hostname: hostname(state, task).filter(|_| !task.is_prepared() && !task.withdrawn).unwrap_or_default(),
     };

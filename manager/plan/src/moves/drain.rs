@@ -134,7 +134,12 @@ impl<'a> DrainPlan<'a> {
         match result {
             Ok(record) => {
                 let (id, target) = (record.id.clone(), node_name(state, &record.target_node_id));
-                self.forecast.moves.push(PlannedMove { id, volumes: super::views::names(state, &record), target, tasks });
+                self.forecast.moves.push(PlannedMove {
+                    id,
+                    volumes: super::views::names(state, &record),
+                    target,
+                    tasks,
+                });
                 let mut volumes = group.volumes;
                 volumes.retain(|name, _| record.volumes.contains(name));
                 self.moves.push((volumes.into_values().collect(), record));

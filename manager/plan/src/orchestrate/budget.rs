@@ -42,6 +42,9 @@ use super::restart;
 
 /// How long other slots wait for a task that is neither being verified nor ready. A drain must not wait for ever.
 const DOWN_TIMEOUT: Duration = Duration::from_mins(5);
+/// How long the last old tasks of a service with a host name stay after all clients have switched. A page that one of
+/// them has just sent still asks for its scripts.
+const RETIREMENT: Duration = Duration::from_secs(2);
 
 /// Where a slot is in the replacement of its task. The module's table describes the variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,6 +77,8 @@ pub(super) struct SlotBudget {
     is_spec_verified: bool,
     /// A rollout has no such task yet, and another one keeps running. So a new task has to be as good as that one.
     pub(super) is_canary_phase: bool,
+    /// The old tasks stay although their successors are accepted: see [`RETIREMENT`].
+    pub(super) keeps_old_tasks: bool,
     /// When the budget changes, even if no task does.
     pub(super) next_change: Option<UnixTime>,
 }
@@ -94,7 +99,25 @@ impl SlotBudget {
             let phase = budget.phase_of(target, slot, now);
             budget.count(target, phase, now);
         }
+        if let Some(until) =
+            budget.all_switched_at(target, slots).map(|at| at + RETIREMENT).filter(|until| now < *until)
+        {
+            budget.keeps_old_tasks = true;
+            budget.changes_at(until);
+        }
         budget
+    }
+
+    /// Since when routers send no client to an old task. `None`: they still do, or there is none.
+    fn all_switched_at(&self, target: &Target<'_>, slots: &Slots<'_>) -> Option<UnixTime> {
+        let is_old =
+            |task: &Task| task.http_port.is_some() && target.is_outdated(task) && is_available(target.state, task);
+        let mut latest = None;
+        for slot in slots.values().filter(|slot| slot.current.is_some_and(is_old)) {
+            let new = slot.successor.filter(|new| self.accepts(new))?;
+            latest = latest.max(Some(if new.is_canary { new.health_since() } else { new.serving_since() }));
+        }
+        latest
     }
 
     fn count(&mut self, target: &Target<'_>, phase: SlotPhase, now: UnixTime) {
@@ -224,7 +247,7 @@ impl SlotBudget {
 
 fn limit(Target { state, service, .. }: &Target<'_>, is_canary_phase: bool) -> u64 {
     match rollout::config(service).parallelism {
-        _ if is_canary_phase && state.settings(service).has_automatic_updates => 1,
+        _ if is_canary_phase && rollout::is_automatic(state, service) => 1,
         0 => u64::MAX,
         parallelism => parallelism,
     }

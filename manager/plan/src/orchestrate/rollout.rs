@@ -326,6 +326,7 @@ fn rolled_back(target: &Target<'_>, cause: &str, now: UnixTime) -> Option<Servic
         previous_spec_version: service.spec_version,
         update_status: Some(status),
         failed_revision: service.revision,
+        skips_verification: false,
         changed_by: rollout::MANAGERS.to_owned(),
         ..service.clone()
     })

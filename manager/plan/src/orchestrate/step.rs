@@ -24,7 +24,7 @@
 //! | | it is a canary, the old task has no node, and there are [enough canaries](has_enough_canaries) | none |
 //! | | its node has the image, and the order is start-first | start the successor * |
 //! | | its node has the image, and the order is stop-first | stop the old task * |
-//! | `SuccessorStarted` | in an update, it is [accepted](SlotBudget::accepts) | stop the old task |
+//! | `SuccessorStarted` | in an update, it is [accepted](SlotBudget::accepts), and routers need no old task | stop the old task |
 //! | | otherwise, it serves; or it fails a check as the old task does, or for too long | stop the old task |
 //!
 //! After a stop, [`settle`](super::settle) starts a prepared successor once the old task has ended. It also withdraws a
@@ -237,7 +237,7 @@ fn make_room<'a>(
 }
 
 fn asks_to_start_first(Target { state, service, .. }: &Target<'_>) -> bool {
-    rollout::config(service).order() == UpdateOrder::StartFirst && !state.settings(service).has_automatic_updates
+    rollout::config(service).order() == UpdateOrder::StartFirst && !rollout::is_automatic(state, service)
 }
 
 /// Whether the blocked successor of a start-first task is about to give up that order.
@@ -265,7 +265,7 @@ fn may_stop_first(target: &Target<'_>) -> bool {
     // The totals still include the tasks that a scale-down stops in this round.
     let has_other_replicas = state.task_totals(service.id()).ready > 1 && service.spec().replicas() != Some(1);
     has_other_replicas
-        || state.settings(service).has_automatic_updates
+        || rollout::is_automatic(state, service)
         || host_ports::in_spec(service).next().is_some()
         || service.spec().task().placement().max_replicas != 0
 }
@@ -299,7 +299,7 @@ fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut
 fn retire<'a>(old: &'a Task, new: &Task, budget: &SlotBudget, now: UnixTime) -> SlotStep<'a> {
     let stop = SlotStep::Stop(old, "the new task is ready");
     if new.replaces().cause() == ReplacementCause::Update {
-        return stop.only_if(budget.accepts(new));
+        return stop.only_if(budget.accepts(new) && !budget.keeps_old_tasks);
     }
     if !new.has_failed_check() {
         return stop.only_if(new.serves());

@@ -68,6 +68,10 @@ pub fn of(state: &State, service: &Service) -> ServiceProgress {
         progress.stopped = format!("service {} {}", service.name(), yielding(service));
         (progress.converged, progress.monitoring) = (false, false);
     }
+    let canaries = state.tasks_of_service(service.id()).filter(|task| task.is_canary && task.is_ready());
+    let compared = canaries.map(|task| skep_domain::verification::comparison(state, service, task));
+    let finished = compared.filter(|comparison| !comparison.is_running && comparison.regressions.is_empty());
+    progress.routes_compared = finished.map(|comparison| comparison.routes).max().unwrap_or_default();
     progress.revision = if service.failed_revision == 0 { service.revision } else { service.failed_revision };
     progress
 }

@@ -163,7 +163,7 @@ impl TaskProcess {
             _ if !self.serves(now) => Answer::Silence,
             _ if self.workload.service == API => Answer::Error(503),
             _ if is_database_down => Answer::Error(500),
-            _ => Answer::Good,
+            _ => Answer::Good(200),
         }
     }
 

@@ -1,21 +1,27 @@
-//! The clients of host names, and what routers report about their requests. Models `router/src/tasks/`.
+//! The clients of host names, and the routers that verify tasks with their requests. Models `router/src/tasks/`, and runs
+//! the real [`Verifier`]. All routers with clients see the same, so they share one for each service.
 
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use skep_domain::routing::stack_check;
 use skep_lifecycle::Answer;
 use skep_plan::assignment::network_items;
 use skep_proto::id::NetworkId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{RequestFault, Task, TrafficState};
+use skep_proto::v1::{ReplayReport, RequestFault, Task, TrafficState};
+use skep_replay::{Outcome, Report, Role, Route, Sample, Subject, Verifier};
 
 use super::TaskProcess;
 use crate::managers::{INGRESS, Log};
 use crate::script::Behaviour;
 
-/// How long a router needs for its verdict about a task, and about a service.
-const TASK_VERDICT_TIME: Duration = Duration::from_secs(2);
-const SERVICE_VERDICT_TIME: Duration = Duration::from_secs(7);
+const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+/// How often clients send requests while something may change, and how often while a comparison runs.
+const TICK: Duration = Duration::from_secs(1);
+const COMPARISON_TICK: Duration = Duration::from_millis(300);
 /// The default of `skep.http.drain-timeout`.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -29,6 +35,8 @@ pub(crate) struct Routers {
     pub(crate) outage: Option<UnixTime>,
     /// The processes of the ready tasks, as the assignments of this log index have them.
     pub(crate) targets: Vec<(usize, TrafficState)>,
+    /// By the id of their service.
+    verifiers: BTreeMap<String, Verifier<()>>,
     generation: u64,
     has_routes: bool,
     pub(super) next_tick: UnixTime,
@@ -47,15 +55,43 @@ impl Routers {
                 _ => None,
             });
             self.targets = targets.collect();
+            self.configure(log, processes);
         }
+        let mut verifiers = std::mem::take(&mut self.verifiers);
+        for (service_id, verifier) in &mut verifiers {
+            self.serve(service_id, verifier, processes, now);
+        }
+        self.verifiers = verifiers;
         let is_young = |process: &TaskProcess| now.since(process.started) < Duration::from_secs(20);
         let changes = |process: &TaskProcess| {
             process.runs()
                 && is_young(process)
                 && (process.workload.is_routed() || process.workload.program == Behaviour::Leaks)
         };
-        if now >= self.next_tick && processes.iter().any(changes) {
-            self.next_tick = now + Duration::from_secs(1);
+        if self.verifiers.values().flat_map(Verifier::reports).any(|report| report.is_running) {
+            self.next_tick = now + COMPARISON_TICK;
+        } else if now >= self.next_tick && processes.iter().any(changes) {
+            self.next_tick = now + TICK;
+        }
+    }
+
+    /// As in `worker/src/router/config.rs`.
+    fn configure(&mut self, log: &Log, processes: &[TaskProcess]) {
+        let mut known = std::mem::take(&mut self.verifiers);
+        for service in log.state.routed_services().filter(|service| !service.removing) {
+            let mut roles = BTreeMap::new();
+            for (pid, traffic_state) in &self.targets {
+                let role = match traffic_state {
+                    TrafficState::Regular => Role::Regular,
+                    TrafficState::Canary => Role::Canary,
+                    TrafficState::LastResort => continue,
+                };
+                let task = processes[*pid].task();
+                roles.extend((task.service_id == service.id).then(|| (task.id.clone(), role)));
+            }
+            let mut verifier = known.remove(&service.id).unwrap_or_default();
+            verifier.configure(roles, stack_check::of_service(&log.state, service).map(Into::into));
+            self.verifiers.insert(service.id.clone(), verifier);
         }
     }
 
@@ -99,37 +135,57 @@ impl Routers {
         }
     }
 
-    pub(super) fn faults(&self, node: &str, processes: &[TaskProcess], now: UnixTime) -> Vec<RequestFault> {
-        let mut faults = Vec::new();
-        for &(pid, traffic_state) in
-            self.targets.iter().filter(|_| self.entry.as_ref().is_none_or(|entry| entry == node))
-        {
-            let Task { id, service_id, .. } = processes[pid].task();
-            let Some(time) = self.failing_for(&processes[pid], now).filter(|_| processes[pid].runs()) else { continue };
-            let mut siblings = self.targets_of(service_id, processes);
-            let is_worse = siblings.any(|(process, traffic_state)| {
-                traffic_state == TrafficState::Regular && self.failing_for(process, now).is_none()
-            });
-            let was_compared = |old: &TaskProcess| {
-                old.task().service_id == *service_id
-                    && old.workload.program.is_healthy()
-                    && old.has_ended_after(processes[pid].started + TASK_VERDICT_TIME)
-            };
-            let was_worse =
-                traffic_state == TrafficState::Canary && self.outage.is_none() && processes.iter().any(was_compared);
-            let of_task =
-                ((is_worse || was_worse) && time >= TASK_VERDICT_TIME && traffic_state != TrafficState::LastResort)
-                    .then(|| id.clone());
-            let of_service = (!is_worse && time >= SERVICE_VERDICT_TIME).then(String::new);
-            for task_id in of_service.into_iter().chain(of_task) {
-                let unnoticed_seconds = if task_id.is_empty() { SERVICE_VERDICT_TIME.as_secs() as u32 } else { 0 };
-                let service_id = service_id.clone();
-                let fault = RequestFault { service_id, task_id, status: 500, unnoticed_seconds, only_writes: false };
-                if !faults.contains(&fault) {
-                    faults.push(fault);
+    fn outcome(&self, process: Option<&TaskProcess>, now: UnixTime) -> Outcome {
+        match process.filter(|process| process.runs()) {
+            Some(process) if self.failing_for(process, now).is_some() => Outcome::Status(500),
+            Some(_) => Outcome::Status(200),
+            None => Outcome::NoResponse,
+        }
+    }
+
+    /// Lets clients send their requests, and the verifier its replays.
+    fn serve(&self, service_id: &str, verifier: &mut Verifier<()>, processes: &[TaskProcess], now: UnixTime) {
+        let (time, route) = (now.since(UnixTime::EPOCH), Route::new("GET", "/"));
+        let targets: Vec<_> = self.targets_of(service_id, processes).collect();
+        let rank = |(process, state): &(&TaskProcess, TrafficState)| (*state, verifier.is_ejected(&process.task().id));
+        let best = targets.iter().map(rank).min();
+        let serving = targets.iter().filter(|target| Some(rank(target)) == best);
+        let (failing, working): (Vec<_>, Vec<_>) =
+            serving.map(|(process, _)| *process).partition(|process| self.failing_for(process, now).is_some());
+        for process in failing {
+            for _ in 0..RequestFault::ENOUGH_FAILURES {
+                verifier.record_failure(&route, CLIENT, Outcome::Status(500), time);
+            }
+            verifier.suspect(&process.task().id, &route, time);
+        }
+        if !working.is_empty() {
+            let sample = Sample { request: (), client: CLIENT, is_page: true, latency: Duration::ZERO };
+            verifier.record_success(route, CLIENT, || Some(sample), time);
+        }
+        verifier.expire(time);
+        let process_of = |id: &String| targets.iter().map(|(process, _)| *process).find(|one| one.task().id == *id);
+        for replay in verifier.next_replays(time) {
+            let reference = replay.reference.as_ref().map(|id| self.outcome(process_of(id), now));
+            verifier.record_replay(&replay, self.outcome(process_of(&replay.task), now), reference, time);
+        }
+    }
+
+    /// What the router of a node reports. Those without clients have no samples, and only confirm the checks of stacks.
+    pub(super) fn facts(&self, node: &str, now: UnixTime) -> (Vec<ReplayReport>, Vec<RequestFault>) {
+        let has_clients = self.entry.as_ref().is_none_or(|entry| entry == node);
+        let (mut reports, mut faults) = (Vec::new(), Vec::new());
+        for (service_id, verifier) in &self.verifiers {
+            for report in verifier.reports() {
+                if has_clients {
+                    reports.push(report.to_message(service_id));
+                } else if matches!(report.subject, Subject::Service(_)) {
+                    let empty = Report { routes: 0, is_running: false, regression: None, ..report };
+                    reports.push(empty.to_message(service_id));
                 }
             }
+            let failing = verifier.failing_routes(now.since(UnixTime::EPOCH));
+            faults.extend(failing.iter().filter(|_| has_clients).map(|route| route.to_message(service_id)));
         }
-        faults
+        (reports, faults)
     }
 }

@@ -193,7 +193,8 @@ fn facts(machine: &mut NodeMachine, processes: &[TaskProcess], routers: &Routers
     let kills = leaked.map(|process| {
         node_fault::Kind::Limit(LimitFault { task_id: process.task().id.clone(), ..LimitFault::default() })
     });
-    let requests = routers.faults(&machine.name, processes, now).into_iter().map(node_fault::Kind::Requests);
+    let (replays, failing_routes) = routers.facts(&machine.name, now);
+    let requests = failing_routes.into_iter().map(node_fault::Kind::Requests);
     let faults = (!machine.disk.is_writable()).then_some(of_disk).into_iter().chain(kills).chain(requests);
     let runs = |id: &&String| processes.iter().any(|process| process.runs() && process.task().id == **id);
     NodeFacts {
@@ -203,6 +204,7 @@ fn facts(machine: &mut NodeMachine, processes: &[TaskProcess], routers: &Routers
         standby: super::standby::facts(machine, now),
         faults: faults.map(|kind| NodeFault { since_ns: 0, kind: Some(kind) }).collect(),
         busy_task_ids: machine.balancer.busy_tasks(now).filter(runs).cloned().collect(),
+        replays,
         floating: floating::report(machine),
         blocked_node_ids: machine.tunnel.blocked_nodes(),
         images: answer_image_requests(machine, now),

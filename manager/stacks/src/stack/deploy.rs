@@ -15,13 +15,14 @@ use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{
     DependencyCondition, DeploymentResult, HandoverPreparation, HealthState, ImageRequest, Service, ServiceSpec, Stack,
-    StackDeployment, StackObject, StackObjectKind as Kind, StackService, StackStep, StackWork, TaskState,
+    StackCheck, StackDeployment, StackObject, StackObjectKind as Kind, StackService, StackStep, StackWork, TaskState,
 };
 use skep_state::State;
 
 use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
 use super::failure::{self, DeploymentFailure, ServiceVerdict};
+use super::route_check::{self, RouteCheck};
 use super::routes::{self, RouteVerdict};
 use super::takeover::FormerWriter;
 use super::times::RoundTimes;
@@ -132,6 +133,11 @@ fn take_steps(
         check_failures(&work.steps, &verdicts)?;
     }
     if !work.has_objects {
+        let baseline = StackCheck { revision: deployment.number, is_final: false };
+        let since = deployment.started_at().max(times.elected_at);
+        if let RouteCheck::Pending(until) = route_check::of(&batch.state, stack, baseline, since, None, times.now) {
+            return Err(Halt::Waits(Some(until)));
+        }
         let before = batch.state.clone();
         let result = goal.put_objects(batch, ids);
         // Services outside of the revision have got new secrets or configs. Their steps follow those of the revision.
@@ -180,6 +186,11 @@ fn take_steps(
         let killed =
             changed.find_map(|service| monitoring::memory_kill(&batch.state, &service, deployment.started_at()));
         killed.map_or(Ok(()), |failure| Err(Halt::Failed(failure)))?;
+        let has_other_cause = verdicts.values().any(|verdict| !matches!(verdict, Verdict::Succeeded { .. }));
+        let began = &mut work.final_check_ns;
+        if let Some(cause) = final_check(&batch.state, stack, deployment, began, has_other_cause, times)? {
+            return Err(Halt::Failed(route_check::failure(&batch.state, &work.steps, &cause)));
+        }
     }
     if let Some(until) = wait_for_job(jobs::before_removals(&batch.state, goal).as_deref(), deployment, times)? {
         return Err(Halt::Waits(Some(until)));
@@ -208,6 +219,33 @@ fn take_steps(
         }
     }
     if is_rollback { Ok(()) } else { require_replicas(&batch.state, goal, &work.steps) }
+}
+
+/// Has the routers replay their requests after the last change, and waits for the result. Returns why the deployment
+/// fails. `began_ns`: see `StackWork.final_check_ns`. `has_other_cause`: a service is unhealthy, which the result
+/// reports anyway, and which a rollback would not cure.
+fn final_check(
+    state: &State,
+    stack: &str,
+    deployment: &StackDeployment,
+    began_ns: &mut i64,
+    has_other_cause: bool,
+    times: RoundTimes,
+) -> Result<Option<String>, Halt> {
+    if has_other_cause || route_check::checked_services(state, stack).next().is_none() {
+        return Ok(None);
+    }
+    if *began_ns == 0 {
+        *began_ns = times.now.as_ns();
+    }
+    let check = StackCheck { revision: deployment.number, is_final: true };
+    let since = UnixTime::from_ns(*began_ns).max(times.elected_at);
+    let timeout = Some(duration(deployment.timeout_ns)).filter(|timeout| !timeout.is_zero());
+    match route_check::of(state, stack, check, since, timeout, times.now) {
+        RouteCheck::Passed => Ok(None),
+        RouteCheck::Regressed { cause, until } if until <= times.now => Ok(Some(cause)),
+        RouteCheck::Pending(until) | RouteCheck::Regressed { until, .. } => Err(Halt::Waits(Some(until))),
+    }
 }
 
 fn verdict_of_step(state: &State, step: &StackStep, timeout: Option<Duration>, times: RoundTimes) -> ServiceVerdict {

@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 
 use skep_admission::validate;
 use skep_common::labels::{UPDATE, UpdatePace};
-use skep_domain::allocate::is_mesh;
-use skep_domain::defaults;
 use skep_domain::services::jobs::runs_once;
+use skep_domain::{defaults, rollout};
 use skep_proto::id::VolumeId;
 use skep_proto::v1::{
     Config, DependencyCondition, Secret, ServiceSpec, Stack, StackDocument, StackFile, StackNetwork,
-    StackObjectKind as Kind, StackRevision, StackService, UpdateConfig, UpdateOrder,
+    StackObjectKind as Kind, StackRevision, StackService, UpdateOrder,
 };
 use skep_state::State;
 
@@ -84,8 +83,7 @@ pub(super) fn read(
 /// Lets a service with clients start first, unless its mode, its data or its ports allow only one task at a time.
 fn choose_update(spec: &mut ServiceSpec) {
     let has_clients = spec.http().is_some() || !spec.endpoint().ports.is_empty();
-    let Some(replicas) = spec.replicas().filter(|_| has_clients) else { return };
-    if spec.task().container().exclusive_mounts().next().is_some() || !spec.endpoint().ports.iter().all(is_mesh) {
+    if !has_clients || !rollout::can_start_first(spec) {
         return;
     }
     if spec.http().is_none() {
@@ -93,9 +91,8 @@ fn choose_update(spec: &mut ServiceSpec) {
         spec.update.get_or_insert_with(|| defaults::update(None)).set_order(UpdateOrder::StartFirst);
         return;
     }
-    // A quarter at a time needs little more memory, and ends in four steps.
-    let default = || UpdateConfig { parallelism: replicas.div_ceil(4).max(1), ..defaults::update(None) };
-    spec.update.get_or_insert_with(default).set_order(UpdateOrder::StartFirst);
+    let default = rollout::start_first_config(spec);
+    spec.update.get_or_insert(default).set_order(UpdateOrder::StartFirst);
     UPDATE.set(&mut spec.annotations.get_or_insert_default().labels, UpdatePace::Auto);
 }
 

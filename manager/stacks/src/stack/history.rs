@@ -79,6 +79,7 @@ pub(super) fn start(
         }
     });
     let work = StackWork {
+        final_check_ns: 0,
         has_objects: false,
         steps: steps.collect(),
         removals: preview.removals.clone(),

@@ -45,6 +45,7 @@ mod monitoring;
 mod preview;
 mod removal;
 mod request;
+mod route_check;
 mod routes;
 pub mod source;
 mod takeover;

@@ -10,7 +10,7 @@
 //! | a new task has [failed late](HealthState::FailedLate) | a monitored service | 5 s later, for a minute |
 //! | verified tasks exit with 0 until that is a [crash loop](crash_loop) | a monitored service | the same |
 //! | the kernel has killed a process of a new task for memory | a monitored service | at once |
-//! | most requests fail, and did not before | any service of the stack with a host name | 10 s later |
+//! | a route fails that worked before, with `on_late_failure: rollback` | any service of the stack | 15 s later |
 //!
 //! A service is *monitored* for five minutes after the deployment that changed it, also if other revisions follow. The
 //! outage of another service explains an incident, until a minute after its end:
@@ -27,12 +27,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_domain::facts::{FailedRequests, are_credible, failed_requests, has_memory_kill};
+use skep_domain::facts::{FailedRoute, failed_routes, has_memory_kill};
 use skep_domain::verification::{MEMORY_KILL, is_available};
 use skep_domain::{crash_loop, services};
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{HealthState, Service, Stack, StackDeployment, StackStep, Task, TaskState};
+use skep_proto::v1::{HealthState, RequestFault, Service, Stack, StackDeployment, StackStep, Task, TaskState};
 use skep_state::State;
 
 use super::failure::DeploymentFailure;
@@ -46,8 +46,6 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(2);
 const DELAY: Duration = Duration::from_secs(5);
 /// For so long after its return, a service still explains the failures of others. Older crashes do not count.
 const AFTERMATH: Duration = Duration::from_secs(60);
-/// A router ends its report if no request has failed for this time.
-const REPORT_LIFETIME: Duration = Duration::from_mins(3);
 
 /// A service that a deployment has changed less than five minutes ago.
 struct Monitored<'a> {
@@ -76,7 +74,9 @@ enum IncidentKind {
 pub(super) fn failure(state: &State, stack: &Stack, now: UnixTime) -> Option<(DeploymentFailure, u64)> {
     let monitored: Vec<_> = stack.work().steps.iter().filter_map(|step| monitored(state, stack, step, now)).collect();
     let mut incidents: Vec<_> = monitored.iter().flat_map(|one| task_incidents(state, one, now)).collect();
-    if let Some(newest) = monitored.iter().map(|one| one.deployment).max_by_key(|deployment| deployment.number) {
+    // A client can cause these, so by default they are only a condition.
+    let newest = monitored.iter().map(|one| one.deployment).max_by_key(|deployment| deployment.number);
+    if let Some(newest) = newest.filter(|deployment| deployment.undoes_late_failure) {
         incidents.extend(request_incidents(state, stack, newest, now));
     }
     for incident in incidents {
@@ -156,41 +156,31 @@ fn request_incidents<'a>(
     now: UnixTime,
 ) -> Vec<Incident<'a>> {
     let mut incidents = Vec::new();
-    for service in state.routed_services().filter(|service| !service.removing && is_in(stack, service)) {
-        let Some(report) = first_new_report(state, service, deployment.started_at(), now) else { continue };
-        let cause = format!("{} to service {} {}", report.requests(), service.name(), report.outcome());
+    for route in failed_routes(state) {
+        let Some(service) = state.service(route.service) else { continue };
+        let is_checked = !service.removing && !service.skips_verification && is_in(stack, &service);
+        if !is_checked || !is_new_failure(state, &service, &route, deployment.started_at(), now) {
+            continue;
+        }
+        let cause = format!("{} at service {}", route.describe(), service.name());
         incidents.push(Incident {
             kind: IncidentKind::Requests,
             failure: DeploymentFailure { cause, service: service.name().to_owned(), task: None },
-            at: report.since.max(now - REPORT_LIFETIME),
+            at: route.failed_at.max(now - RequestFault::LIFETIME),
             deployment,
         });
     }
     incidents
 }
 
-/// The first report that most requests of a service fail, if they did not before `since`.
-fn first_new_report<'a>(
-    state: &'a State,
-    service: &Service,
-    since: UnixTime,
-    now: UnixTime,
-) -> Option<FailedRequests<'a>> {
-    let is_due = |report: &FailedRequests<'_>| {
-        let is_about_service = report.fault.service_id == service.id && report.fault.task_id.is_empty();
-        is_about_service && now.since(report.since) >= 2 * DELAY
-    };
+/// Whether a route has failed for long enough, and did not before `since`.
+fn is_new_failure(state: &State, service: &Service, route: &FailedRoute<'_>, since: UnixTime, now: UnixTime) -> bool {
     // Old tasks answer all clients during the canary phase, unless they had to stop first. And reports take a moment.
     let exposed_at = if has_data(service) { since } else { since + DELAY };
-    let (new, old): (Vec<_>, Vec<_>) =
-        failed_requests(state).filter(is_due).partition(|report| report.began() > exposed_at);
     let runs_task = |node: &NodeId| {
         state.tasks_of_service(service.id()).any(|task| task.is_ready() && task.node_id() == Some(node))
     };
-    if are_credible(state, &old, runs_task) || !are_credible(state, &new, runs_task) {
-        return None;
-    }
-    new.into_iter().min_by_key(|report| report.since)
+    route.failed_at > exposed_at && now.since(route.failed_at) >= 3 * DELAY && route.is_credible(state, runs_task)
 }
 
 /// Whether an outage of `other` explains an incident.

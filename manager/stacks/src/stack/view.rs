@@ -6,13 +6,13 @@ use skep_domain::{routing, services};
 use skep_plan::progress;
 use skep_proto::id::{ServiceFailuresId, StackId};
 use skep_proto::v1::{
-    Stack, StackDependencies, StackDeployment, StackFailureLog, StackObjectKind as Kind, StackProgress, StackStep,
-    StackView,
+    ServiceProgress, Stack, StackDependencies, StackDeployment, StackFailureLog, StackObjectKind as Kind,
+    StackProgress, StackStep, StackView,
 };
 use skep_state::State;
 
 use super::error::Error;
-use super::{content, jobs, source};
+use super::{content, jobs, route_check, source};
 
 /// All stacks by name, each with its newest revision.
 pub fn list(state: &State) -> Vec<StackView> {
@@ -93,7 +93,30 @@ fn progress_of(state: &State, stack: &Stack) -> Vec<StackProgress> {
         }
         let found = progress::of(state, &*content::service(state, &step.name)?);
         let error = found.tasks.into_iter().map(|task| task.error).find(|error| !error.is_empty()).unwrap_or_default();
-        Some(StackProgress { wanted: found.wanted, running: found.running, error, ..shown })
+        let ServiceProgress { wanted, running, routes_compared, .. } = found;
+        Some(StackProgress { wanted, running, error, routes_compared, ..shown })
     };
-    stack.work().steps.iter().filter(|step| step.is_changed).filter_map(of_step).collect()
+    let changed = stack.work().steps.iter().filter(|step| step.is_changed);
+    changed.filter_map(of_step).chain(final_check(state, stack)).collect()
+}
+
+/// An entry for each service whose requests are replayed at the end of a deployment.
+fn final_check(state: &State, stack: &Stack) -> Vec<StackProgress> {
+    let Some(check) = routing::stack_check::of_stack(stack).filter(|check| check.is_final) else { return Vec::new() };
+    let entries = route_check::checked_services(state, &stack.id).map(|service| {
+        let ServiceProgress { wanted, running, .. } = progress::of(state, service);
+        let comparison = route_check::comparison(state, service, check);
+        let regression = route_check::regression(state, service, &comparison);
+        let error = regression.map(|regression| route_check::describe(service, regression)).unwrap_or_default();
+        let routes_compared = if comparison.is_running || regression.is_some() { 0 } else { comparison.routes };
+        StackProgress {
+            service: service.name().to_owned(),
+            wanted,
+            running,
+            error,
+            routes_compared,
+            waits_for: Vec::new(),
+        }
+    });
+    entries.collect()
 }

@@ -31,7 +31,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
         }),
         ..NodeFacts::default()
     };
-    let requests = || v1::RequestFault { status: u32::MAX, unnoticed_seconds: u32::MAX, ..Default::default() };
+    let requests = || v1::RequestFault { status: u32::MAX, failures: u32::MAX, route: error(), ..Default::default() };
     let consumer = |kind: v1::DiskConsumerKind, name: String, task_id: String| v1::DiskConsumer {
         kind: kind.into(),
         name,
@@ -63,8 +63,8 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
             encrypted_node_ids: vec![error(); 40],
             isolated: true,
         }),
-        Kind::Requests(v1::RequestFault { service_id: error(), task_id: error(), ..requests() }),
-        Kind::Requests(v1::RequestFault { service_id: db, task_id: scene.db.task.clone(), ..requests() }),
+        Kind::Requests(v1::RequestFault { service_id: error(), ..requests() }),
+        Kind::Requests(v1::RequestFault { service_id: db, ..requests() }),
         Kind::Backup(v1::BackupFault { volume: "a".into(), at_ns: i64::MIN, error: error() }),
     ]))?;
     let found = eventually("the faults", || {

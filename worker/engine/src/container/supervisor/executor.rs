@@ -350,7 +350,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
                     (Readiness::Ready, Some(probe)) => {
                         let limit = age().clamp(ANSWER_TIMEOUT_MIN, ANSWER_TIMEOUT_MAX);
                         let answers = self.steps.ask(&self.entry, task, limit).await;
-                        if answers.values().any(|answer| *answer != Answer::Good) {
+                        if answers.values().any(|answer| !answer.is_good()) {
                             facts.former_answers.extend(self.steps.ask_siblings(task).await);
                         }
                         pause = pause.max(HTTP_PROBE_INTERVAL);
@@ -369,7 +369,8 @@ impl<S: Steps + TaskSteps> Executor<S> {
     /// that has failed is repeated until it succeeds.
     fn http_probe<'a>(&self, task: &'a TaskContainer, last: Readiness) -> Option<&'a HttpProbe> {
         let probe = task.http_probe.as_ref().filter(|_| task.ready_within.is_some())?;
-        let has_failed = matches!(last, Readiness::Failing(FailedCheck::Silence | FailedCheck::Error(_)));
+        let has_failed =
+            matches!(last, Readiness::Failing(FailedCheck::Silence | FailedCheck::Error(_) | FailedCheck::OnlyTls));
         let is_required = !task.has_passed_probe && (probe.is_chosen || self.health().is_none());
         (has_failed || is_required).then_some(probe)
     }

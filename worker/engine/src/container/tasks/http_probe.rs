@@ -95,12 +95,17 @@ async fn ask_port(
         let stream = tokio::task::spawn_blocking(open).await.ok()?.ok()?;
         stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).ok()
     };
-    let secure = async |stream: TcpStream, is_http2: bool| {
-        if !task.has_tls {
-            return Some(Either::Left(stream));
-        }
+    let handshake = async |stream: TcpStream, is_http2: bool| {
         let name = ServerName::try_from(host.clone()).unwrap_or_else(|_| task.address.ip().into());
-        agent.tls_connector(is_http2)?.connect(name, stream).await.ok().map(Either::Right)
+        agent.tls_connector(is_http2)?.connect(name, stream).await.ok()
+    };
+    let secure = async |stream: TcpStream, is_http2: bool| match task.has_tls {
+        true => handshake(stream, is_http2).await.map(Either::Right),
+        false => Some(Either::Left(stream)),
+    };
+    let needs_tls = async || {
+        let accepted = async { handshake(connect().await?, false).await };
+        !task.has_tls && timeout(limit, accepted).await.is_ok_and(|stream| stream.is_some())
     };
     let get = Get { host, path, has_tls: task.has_tls, clients_use_tls: probe.tls };
 
@@ -110,6 +115,8 @@ async fn ask_port(
         if probe.h2c { get.with_http2(stream).await } else { get.with_http1(stream).await.ok() }
     };
     match timeout(limit, page).await {
+        // nginx, Apache and Go answer so if a request lacks TLS.
+        Ok(Some(Answer::Error(400))) if needs_tls().await => return Some(Answer::OnlyTls),
         Ok(Some(answer)) => return Some(answer),
         Err(_) => return Some(Answer::Silence),
         // A gRPC server may refuse HTTP/1, or reset a GET exactly as Go does if a handler panics.
@@ -119,9 +126,9 @@ async fn ask_port(
     let answer = timeout(limit, async { get.call_grpc(secure(stream, true).await?).await }).await;
     Some(match answer {
         // In HTTP/2, other gRPC servers answer a GET with 415, and this one is no worse.
-        Ok(Some(Answer::Good)) if probe.h2c => Answer::Good,
-        Ok(Some(Answer::Good)) => Answer::OnlyGrpc,
-        Ok(Some(error)) => error,
+        Ok(Some(Answer::Good(_))) if !probe.h2c => Answer::OnlyGrpc,
+        Ok(Some(answer)) => answer,
+        Ok(None) if needs_tls().await => Answer::OnlyTls,
         Ok(None) | Err(_) => Answer::Silence,
     })
 }
@@ -198,7 +205,7 @@ fn scheme(has_tls: bool) -> &'static str {
 }
 
 fn answer(status: StatusCode) -> Answer {
-    if status.as_u16() >= 500 { Answer::Error(status.as_u16()) } else { Answer::Good }
+    Answer::of_status(status.as_u16())
 }
 
 /// Where a process listens instead of at `wanted`. Reads files: not for async threads.
@@ -245,7 +252,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_status_line_is_an_answer_in_http1() {
         let replies: [(&[u8], _); 5] = [
-            (b"HTTP/1.1 401 Unauthorized", Some(Answer::Good)),
+            (b"HTTP/1.1 401 Unauthorized", Some(Answer::Good(401))),
             (b"HTTP/1.0 502", Some(Answer::Error(502))),
             (b"\0\0\0\x04\0\0\0\0\0", None),
             (b"-ERR unknown command", None),
@@ -276,7 +283,8 @@ mod tests {
     #[tokio::test]
     async fn an_http2_server_has_to_answer_the_request() {
         let page = |status| Some((status, "text/html"));
-        for (reply, expected) in [(page(200), Some(Answer::Good)), (page(500), Some(Answer::Error(500))), (None, None)]
+        for (reply, expected) in
+            [(page(200), Some(Answer::Good(200))), (page(500), Some(Answer::Error(500))), (None, None)]
         {
             let (client, server) = tokio::io::duplex(1 << 16);
             assert_eq!(tokio::join!(GET.with_http2(client), serve_http2(server, reply)).0, expected, "{reply:?}");
@@ -286,7 +294,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_grpc_server_passes_without_a_page() {
         for (reply, expected) in
-            [(Some((200, GRPC)), Some(Answer::Good)), (Some((404, "text/html")), None), (None, None)]
+            [(Some((200, GRPC)), Some(Answer::Good(200))), (Some((404, "text/html")), None), (None, None)]
         {
             let (client, server) = tokio::io::duplex(1 << 16);
             assert_eq!(tokio::join!(GET.call_grpc(client), serve_http2(server, reply)).0, expected, "{reply:?}");

@@ -3,9 +3,10 @@
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
-use skep_common::labels::{HTTP_READY, HttpProbe};
+use skep_common::labels::{HTTP_READY, HTTP_TASK_TLS, HttpProbe};
+use skep_common::phrases::NO_VERIFY_HINT;
 use skep_common::phrases::NON_ZERO_EXIT;
-use skep_lifecycle::{Container, Facts, FailedCheck, Probe, Readiness};
+use skep_lifecycle::{Answer, Answers, Container, Facts, FailedCheck, Probe, Readiness};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{ContainerStatus, TaskState, TaskStatus};
 
@@ -39,7 +40,8 @@ pub(super) fn status(
         (None, TaskState::Failed, None) if oom_killed => format!("task: out of memory; {NON_ZERO_EXIT} ({code})"),
         (None, TaskState::Failed, None) => format!("task: {NON_ZERO_EXIT} ({code})"),
         (None, TaskState::Running, _) => {
-            failed_check.map(|check| failed_check_error(check, ready_at, routed_at, probe)).unwrap_or_default()
+            let describe = |check| failed_check_error(check, ready_at, routed_at, probe, &facts.former_answers);
+            failed_check.map(describe).unwrap_or_default()
         }
         _ => String::new(),
     };
@@ -85,7 +87,11 @@ pub(super) fn status(
         unready,
         unhealthy,
         http_port: routed_at.map_or(0, |at| at.address.port().into()),
-        http_status: if let Some(FailedCheck::Error(status)) = failed_check { status.into() } else { 0 },
+        http_status: match failed_check {
+            Some(FailedCheck::Error(status)) => status.into(),
+            Some(FailedCheck::OnlyTls) => 400,
+            Some(FailedCheck::ClosedPorts(_) | FailedCheck::Silence) | None => 0,
+        },
         // Its exit status is unknown.
         lost: exit.is_some_and(|exit| exit.code == 255 && exit.error.is_some() && !exit.oom_killed),
     }
@@ -96,6 +102,7 @@ fn failed_check_error(
     ready_at: &[SocketAddr],
     routed_at: Option<&HttpEndpoint>,
     probe: Option<&HttpProbe>,
+    former_answers: &Answers,
 ) -> String {
     let addresses = routed_at.map_or_else(|| ready_at.to_vec(), HttpEndpoint::addresses);
     let mut expected: Vec<String> = addresses.iter().map(|at| at.port().to_string()).collect();
@@ -128,7 +135,16 @@ fn failed_check_error(
             format!("{closed}: it listens on {}, not {port}", other.port())
         }
         (FailedCheck::ClosedPorts(Some(other)), _) => format!("{closed}: it listens on {}", other.port()),
-        (FailedCheck::Error(status), _) => format!("task: {request} returns {status}; {advice}"),
+        (FailedCheck::Error(status), _) => match former_answers.get(&None) {
+            Some(Answer::Good(former)) => {
+                let statuses = format!("{status} on the new version ({former} on the current one)");
+                format!("task: {request} returns {statuses}; {NO_VERIFY_HINT}")
+            }
+            _ => format!("task: {request} returns {status}; {advice}"),
+        },
+        (FailedCheck::OnlyTls, _) => {
+            format!("task: it serves only HTTPS on {ports}; set the label {HTTP_TASK_TLS}=true")
+        }
         (FailedCheck::Silence, _) => format!("task: it accepts connections, but {request} gets no response"),
     }
 }

@@ -244,8 +244,7 @@ impl TaskSteps for NodeSteps {
                 let known = best.entry(port).or_insert(answer);
                 *known = std::cmp::max_by_key(*known, answer, |answer| answer.quality());
             }
-            let is_working = |answer: &Answer| matches!(answer, Answer::Good | Answer::OnlyGrpc);
-            if best.values().all(is_working) || Instant::now() >= deadline {
+            if best.values().all(|answer| answer.is_alive()) || Instant::now() >= deadline {
                 break;
             }
             // The release may have changed the protocol.

@@ -1,0 +1,225 @@
+//! Compares the responses of a subject and its reference to a set of samples.
+//!
+//! A sample first goes to the subject alone. Only if it fails there does the reference get it too:
+//!
+//! | subject | reference | next state of the sample |
+//! |---|---|---|
+//! | succeeds | | `Passed`, for good |
+//! | fails | was not asked | `Suspect` |
+//! | fails | succeeds | `Suspect`; `Regressed` after three such rounds in a row |
+//! | fails | fails | `Inconclusive`: it is tried a few more times, but nobody waits for that |
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::report::Regression;
+use crate::route::Route;
+use crate::table::{MAX_ROUTES, Sample};
+
+/// The most samples of a comparison. New routes can appear for as long as it lasts.
+const MAX_SAMPLES: usize = 2 * MAX_ROUTES;
+/// The most replays of a comparison at a time.
+const BATCH: usize = 4;
+/// The rounds that reproduce a failure.
+const REPRODUCTIONS: u32 = 3;
+const SUSPECT_INTERVAL: Duration = Duration::from_millis(300);
+/// A regression is replayed until it ends, because its cause may be a slow start.
+const REGRESSED_INTERVAL: Duration = Duration::from_secs(1);
+/// After so many rounds, nobody waits for the result any more, and [`IDLE_INTERVAL`] applies.
+const FREQUENT_ROUNDS: u32 = 150;
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+const INCONCLUSIVE_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_INCONCLUSIVE_ROUNDS: u32 = 5;
+
+/// How a request has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// With a response that has this status.
+    Status(u16),
+    /// With a reset or a timeout.
+    NoResponse,
+}
+
+impl Outcome {
+    /// The status; 0: there was no response.
+    pub fn status(self) -> u16 {
+        match self {
+            Self::Status(status) => status,
+            Self::NoResponse => 0,
+        }
+    }
+
+    pub(crate) fn is_success(self) -> bool {
+        matches!(self, Self::Status(200..=299))
+    }
+}
+
+/// Whether the subject of a comparison also gets the requests of clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exposure {
+    Isolated,
+    /// Then 503 proves nothing: nginx answers so when a client has exhausted a rate limit.
+    Live,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Untried,
+    /// The rounds in a row in which only the subject has failed.
+    Suspect(u32),
+    Regressed(u32),
+    Inconclusive,
+    Passed,
+}
+
+struct Check<R> {
+    sample: Arc<Sample<R>>,
+    state: State,
+    /// The time of the next replay; `None`: there is none.
+    due: Option<Duration>,
+    inconclusive_rounds: u32,
+    /// The last statuses of subject and reference.
+    statuses: [u16; 2],
+}
+
+/// A replay that a comparison asks for.
+pub(crate) struct DueReplay<'a, R> {
+    pub(crate) route: &'a Route,
+    pub(crate) sample: &'a Arc<Sample<R>>,
+    /// `None`: only the subject gets it. Otherwise the number of references that have failed it before.
+    pub(crate) reference: Option<usize>,
+}
+
+pub(crate) struct Comparison<R> {
+    exposure: Exposure,
+    checks: BTreeMap<Route, Check<R>>,
+}
+
+impl<R> Comparison<R> {
+    pub(crate) fn new(exposure: Exposure) -> Self {
+        Self { exposure, checks: BTreeMap::new() }
+    }
+
+    /// Adds the samples of routes that it does not have yet.
+    pub(crate) fn add<'a>(&mut self, samples: impl IntoIterator<Item = (&'a Route, &'a Arc<Sample<R>>)>)
+    where
+        R: 'a,
+    {
+        for (route, sample) in samples {
+            if self.checks.len() < MAX_SAMPLES && !self.checks.contains_key(route) {
+                let (sample, due) = (Arc::clone(sample), Some(Duration::ZERO));
+                let check = Check { sample, state: State::Untried, due, inconclusive_rounds: 0, statuses: [0; 2] };
+                self.checks.insert(route.clone(), check);
+            }
+        }
+    }
+
+    /// The next replays. While there is a regression, only that is replayed, so the task's log shows its cause.
+    pub(crate) fn due(&self, now: Duration) -> Vec<DueReplay<'_, R>> {
+        let regressed = self.regressed();
+        let is_due = |(route, check): &(&Route, &Check<R>)| {
+            check.due.is_some_and(|due| due <= now) && regressed.is_none_or(|(only, _)| only == *route)
+        };
+        let mut due: Vec<_> = self.checks.iter().filter(is_due).collect();
+        due.sort_by_key(|(_, check)| !matches!(check.state, State::Suspect(_)));
+        let replays = due.into_iter().take(BATCH).map(|(route, check)| DueReplay {
+            route,
+            sample: &check.sample,
+            reference: (check.state != State::Untried).then_some(check.inconclusive_rounds as usize),
+        });
+        replays.collect()
+    }
+
+    pub(crate) fn record(&mut self, route: &Route, subject: Outcome, reference: Option<Outcome>, now: Duration) {
+        let Some(check) = self.checks.get_mut(route) else { return };
+        let has_failed = match subject {
+            Outcome::NoResponse | Outcome::Status(500..) => true,
+            // A script with another hash is gone by design, and a redirect may lead to a login.
+            Outcome::Status(404) => check.sample.is_page || route.is_home_page(),
+            Outcome::Status(_) => false,
+        };
+        let may_be_rate_limit = self.exposure == Exposure::Live && subject == Outcome::Status(503);
+        check.statuses = [subject.status(), reference.map_or(0, Outcome::status)];
+        check.state = match reference {
+            _ if !has_failed => State::Passed,
+            _ if may_be_rate_limit => State::Inconclusive,
+            None => State::Suspect(0),
+            Some(reference) if reference.is_success() => reproduced(check.state),
+            Some(_) => State::Inconclusive,
+        };
+        check.inconclusive_rounds += u32::from(check.state == State::Inconclusive);
+        check.due = check.interval().map(|interval| now + interval);
+    }
+
+    pub(crate) fn passed(&self) -> impl Iterator<Item = (&Route, &Arc<Sample<R>>)> {
+        let passed = self.checks.iter().filter(|(_, check)| check.state == State::Passed);
+        passed.map(|(route, check)| (route, &check.sample))
+    }
+
+    /// The samples that the subject has answered with 2xx.
+    pub(crate) fn succeeded(&self) -> impl Iterator<Item = (&Route, &Arc<Sample<R>>)> {
+        self.passed().filter(|(route, _)| Outcome::Status(self.checks[*route].statuses[0]).is_success())
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        let is_open = |check: &Check<R>| matches!(check.state, State::Untried | State::Suspect(_));
+        self.regressed().is_none() && self.checks.values().any(is_open)
+    }
+
+    pub(crate) fn has_replays_left(&self) -> bool {
+        self.checks.values().any(|check| check.due.is_some())
+    }
+
+    pub(crate) fn regression(&self) -> Option<Regression> {
+        let (route, Check { statuses: [status, reference_status], .. }) = self.regressed()?;
+        Some(Regression { route: route.clone(), status: *status, reference_status: *reference_status })
+    }
+
+    fn regressed(&self) -> Option<(&Route, &Check<R>)> {
+        let mut regressed = self.checks.iter().filter(|(_, check)| matches!(check.state, State::Regressed(_)));
+        let error = regressed.clone().find(|(route, check)| !check.is_missing() || route.is_home_page());
+        error.or_else(|| regressed.next().filter(|_| self.lacks_most_pages()))
+    }
+
+    /// A release may rename some pages. And a client can choose pages that only the old version answers, so each client
+    /// has one vote, and one alone decides nothing.
+    fn lacks_most_pages(&self) -> bool {
+        let mut balances = BTreeMap::<IpAddr, i32>::new();
+        for check in self.checks.values().filter(|check| check.sample.is_page) {
+            let is_gone = matches!(check.state, State::Regressed(_));
+            *balances.entry(check.sample.client).or_default() += if is_gone { 1 } else { -1 };
+        }
+        let votes = balances.values().filter(|balance| **balance > 0).count();
+        votes >= 2 && 2 * votes > balances.len()
+    }
+}
+
+impl<R> Check<R> {
+    fn is_missing(&self) -> bool {
+        self.statuses[0] == 404
+    }
+
+    fn interval(&self) -> Option<Duration> {
+        match self.state {
+            State::Untried | State::Suspect(_) => Some(SUSPECT_INTERVAL),
+            State::Regressed(..FREQUENT_ROUNDS) => Some(REGRESSED_INTERVAL),
+            State::Regressed(_) => Some(IDLE_INTERVAL),
+            State::Inconclusive => {
+                (self.inconclusive_rounds < MAX_INCONCLUSIVE_ROUNDS).then_some(INCONCLUSIVE_INTERVAL)
+            }
+            State::Passed => None,
+        }
+    }
+}
+
+/// The state after a round in which only the subject has failed.
+fn reproduced(state: State) -> State {
+    match state {
+        State::Untried | State::Inconclusive | State::Passed => State::Suspect(1),
+        State::Suspect(rounds) if rounds + 1 < REPRODUCTIONS => State::Suspect(rounds + 1),
+        State::Suspect(_) => State::Regressed(0),
+        State::Regressed(rounds) => State::Regressed(rounds.saturating_add(1)),
+    }
+}

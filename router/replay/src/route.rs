@@ -1,0 +1,72 @@
+//! Groups requests into routes: a method and a path in which ids are collapsed.
+
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use serde::{Deserialize, Serialize};
+
+/// Further segments of a path are left out.
+const MAX_SEGMENTS: usize = 6;
+/// A longer segment counts as an id. With [`MAX_SEGMENTS`], this limits the length of a route.
+const MAX_SEGMENT_BYTES: usize = 31;
+/// From this length on, a segment with a digit is a hash, a date or a token. Shorter ones are names such as `oauth2`.
+const MIN_ID_BYTES: usize = 8;
+const ID: &str = "{id}";
+
+/// A route, such as `GET /orders/{id}`.
+///
+/// ```
+/// use skep_replay::Route;
+///
+/// assert_eq!(Route::new("GET", "/v1/orders/17").as_str(), "GET /v1/orders/{id}");
+/// assert_eq!(Route::new("GET", "/assets/index-B4x9kQ2a.js").as_str(), "GET /assets/{id}");
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Route(String);
+
+impl Route {
+    /// The route of a request. `path` has no query.
+    pub fn new(method: &str, path: &str) -> Self {
+        Self(format!("{method} {}", segments(path).collect::<Vec<_>>().join("/")))
+    }
+
+    /// The method and the path.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    pub(crate) fn is_home_page(&self) -> bool {
+        self.0 == "GET /"
+    }
+}
+
+impl fmt::Display for Route {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+/// The hash of a [`Route`]. Unlike that, it needs no allocation, so it can be computed for each request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RouteKey(pub u64);
+
+impl RouteKey {
+    /// The key of [`Route::new`] with the same arguments.
+    pub fn new(method: &str, path: &str) -> Self {
+        let mut hasher = DefaultHasher::new();
+        method.hash(&mut hasher);
+        segments(path).for_each(|segment| segment.hash(&mut hasher));
+        Self(hasher.finish())
+    }
+}
+
+/// The first one is empty, because a path begins with a slash.
+fn segments(path: &str) -> impl Iterator<Item = &str> {
+    path.split('/').take(1 + MAX_SEGMENTS).map(|segment| if is_id(segment) { ID } else { segment })
+}
+
+fn is_id(segment: &str) -> bool {
+    let digits = segment.bytes().filter(u8::is_ascii_digit).count();
+    let is_number = digits > 0 && digits == segment.len();
+    is_number || (digits > 0 && segment.len() >= MIN_ID_BYTES) || segment.len() > MAX_SEGMENT_BYTES
+}

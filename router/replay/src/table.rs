@@ -1,0 +1,160 @@
+//! The routes of a service that have worked, each with its sample and its current failures.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_proto::v1::RequestFault;
+
+use crate::report::FailingRoute;
+use crate::route::Route;
+
+/// The most routes of a service. It limits the memory, and the requests of a comparison.
+pub(crate) const MAX_ROUTES: usize = 100;
+/// Slower requests, such as long polls and exports, are not replayed.
+pub const MAX_SAMPLE_LATENCY: Duration = Duration::from_secs(2);
+/// How long a sample is kept. It may contain credentials, and says less about the service as it gets older.
+const SAMPLE_LIFETIME: Duration = Duration::from_mins(30);
+/// The age at which a newer request replaces a sample.
+const SAMPLE_REFRESH: Duration = Duration::from_secs(5);
+/// The most failing routes in the report about a service.
+const MAX_FAILING: usize = 3;
+
+/// A `GET` that was answered with 200. `R` is the request in the form that its sender needs.
+#[derive(Debug)]
+pub struct Sample<R> {
+    /// What is sent again.
+    pub request: R,
+    /// Who has sent it.
+    pub client: IpAddr,
+    /// Whether the response was HTML.
+    pub is_page: bool,
+    /// The time until the head of the response.
+    pub latency: Duration,
+}
+
+pub(crate) struct RouteTable<R>(BTreeMap<Route, Entry<R>>);
+
+struct Entry<R> {
+    /// The first client. When the table is full, the client with the most routes loses one.
+    owner: IpAddr,
+    succeeded_at: Option<Duration>,
+    /// With the time at which it was taken.
+    sample: Option<(Arc<Sample<R>>, Duration)>,
+    failures: Option<Failures>,
+}
+
+/// The requests since the last success.
+struct Failures {
+    status: u16,
+    count: u32,
+    first_client: IpAddr,
+    has_several_clients: bool,
+    first_at: Duration,
+    last_at: Duration,
+}
+
+impl<R> Default for RouteTable<R> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<R> RouteTable<R> {
+    pub(crate) fn record_success(
+        &mut self,
+        route: Route,
+        client: IpAddr,
+        sample: impl FnOnce() -> Option<Sample<R>>,
+        now: Duration,
+    ) {
+        let entry = self.entry(route, client);
+        (entry.succeeded_at, entry.failures) = (Some(now), None);
+        let is_fresh = entry.sample.as_ref().is_some_and(|(_, taken_at)| now < *taken_at + SAMPLE_REFRESH);
+        if !is_fresh && let Some(sample) = sample().filter(|sample| sample.latency <= MAX_SAMPLE_LATENCY) {
+            entry.sample = Some((Arc::new(sample), now));
+        }
+    }
+
+    /// Anybody can request a broken page, so only routes count that have worked. The home page has to work anyway, but
+    /// some APIs answer 503 there.
+    pub(crate) fn record_failure(&mut self, route: &Route, client: IpAddr, status: u16, now: Duration) {
+        let has_worked = self.0.get(route).is_some_and(|entry| entry.succeeded_at.is_some());
+        let has_to_work = has_worked || (route.is_home_page() && status != 503);
+        if !has_to_work {
+            return;
+        }
+        let first = Failures {
+            status,
+            count: 0,
+            first_client: client,
+            has_several_clients: false,
+            first_at: now,
+            last_at: now,
+        };
+        let failures = self.entry(route.clone(), client).failures.get_or_insert(first);
+        failures.count = RequestFault::ENOUGH_FAILURES.min(failures.count + 1);
+        failures.has_several_clients |= client != failures.first_client;
+        failures.last_at = now;
+    }
+
+    fn entry(&mut self, route: Route, owner: IpAddr) -> &mut Entry<R> {
+        if self.0.len() >= MAX_ROUTES && !self.0.contains_key(&route) {
+            self.evict();
+        }
+        self.0.entry(route).or_insert(Entry { owner, succeeded_at: None, sample: None, failures: None })
+    }
+
+    /// A scanner only displaces its own routes.
+    fn evict(&mut self) {
+        let mut counts = BTreeMap::<IpAddr, usize>::new();
+        for entry in self.0.values() {
+            *counts.entry(entry.owner).or_default() += 1;
+        }
+        let rank = |entry: &Entry<R>| (std::cmp::Reverse(counts[&entry.owner]), entry.succeeded_at);
+        let evicted = self.0.iter().min_by_key(|(_, entry)| rank(entry)).map(|(route, _)| route.clone());
+        if let Some(route) = evicted {
+            self.0.remove(&route);
+        }
+    }
+
+    /// Drops old samples and failures.
+    pub(crate) fn expire(&mut self, now: Duration) {
+        for entry in self.0.values_mut() {
+            entry.sample.take_if(|(_, taken_at)| now >= *taken_at + SAMPLE_LIFETIME);
+            entry.failures.take_if(|failures| now >= failures.last_at + RequestFault::LIFETIME);
+        }
+    }
+
+    pub(crate) fn forget_samples(&mut self) {
+        self.0.values_mut().for_each(|entry| entry.sample = None);
+    }
+
+    pub(crate) fn sample(&self, route: &Route) -> Option<&Arc<Sample<R>>> {
+        self.0.get(route)?.sample.as_ref().map(|(sample, _)| sample)
+    }
+
+    pub(crate) fn samples(&self) -> impl Iterator<Item = (&Route, &Arc<Sample<R>>)> {
+        self.0.iter().filter_map(|(route, entry)| Some((route, &entry.sample.as_ref()?.0)))
+    }
+
+    /// All routers prefer the same routes, so that the managers can add up their failures.
+    pub(crate) fn failing(&self, now: Duration) -> Vec<FailingRoute> {
+        let mut failing = Vec::new();
+        for (route, entry) in &self.0 {
+            let is_due = |failures: &&Failures| now >= failures.first_at + RequestFault::DELAY;
+            let Some(failures) = entry.failures.as_ref().filter(is_due) else { continue };
+            failing.push(FailingRoute {
+                route: route.clone(),
+                status: failures.status,
+                failures: failures.count,
+                has_several_clients: failures.has_several_clients,
+                gap: entry.succeeded_at.map(|at| failures.first_at.saturating_sub(at)),
+            });
+        }
+        failing.sort_by_key(|failing| (!failing.route.is_home_page(), std::cmp::Reverse(failing.failures)));
+        failing.truncate(MAX_FAILING);
+        failing
+    }
+}

@@ -1,0 +1,175 @@
+//! Runs a verifier against applications that are functions of task and path.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::*;
+
+/// Takes the id of a task and a path, and returns a status; 0: no response.
+type Application<'a> = &'a mut dyn FnMut(&str, &str) -> u16;
+
+#[derive(Default)]
+struct Router {
+    verifier: Verifier<String>,
+    now: Duration,
+}
+
+fn client(number: u8) -> IpAddr {
+    [192, 0, 2, number].into()
+}
+
+fn outcome(status: u16) -> Outcome {
+    if status == 0 { Outcome::NoResponse } else { Outcome::Status(status) }
+}
+
+impl Router {
+    /// A router at which the first client has got 200 for these paths.
+    fn after(paths: &[&str]) -> Self {
+        let mut router = Self::default();
+        paths.iter().for_each(|path| router.visit(1, path));
+        router
+    }
+
+    fn visit(&mut self, number: u8, path: &str) {
+        let (client, is_page) = (client(number), !path.contains('.'));
+        let sample = || Some(Sample { request: path.to_owned(), client, is_page, latency: Duration::ZERO });
+        self.verifier.record_success(Route::new("GET", path), client, sample, self.now);
+    }
+
+    fn configure(&mut self, tasks: &[&str], phase: Option<CheckPhase>) {
+        let role = |id: &str| if id == "new" { Role::Canary } else { Role::Regular };
+        let tasks = tasks.iter().map(|id| ((*id).to_owned(), role(id))).collect();
+        self.verifier.configure(tasks, phase.map(|phase| StackCheck { revision: 2, phase }));
+    }
+
+    /// Returns the route and the status of the regression afterwards.
+    fn run(&mut self, seconds: u64, application: Application<'_>) -> Option<(String, u16)> {
+        let end = self.now + Duration::from_secs(seconds);
+        while self.now < end {
+            for replay in self.verifier.next_replays(self.now) {
+                let mut send = |task: &String| outcome(application(task, &replay.sample.request));
+                let (subject, reference) = (send(&replay.task), replay.reference.as_ref().map(send));
+                self.verifier.record_replay(&replay, subject, reference, self.now);
+            }
+            self.now += ROUND_INTERVAL;
+        }
+        let reports = self.verifier.reports();
+        assert!(reports.iter().all(|report| !report.is_running), "{reports:?}");
+        reports.into_iter().find_map(|report| report.regression).map(|found| (found.route.to_string(), found.status))
+    }
+}
+
+#[test]
+fn only_what_fails_on_the_new_version_alone_is_a_regression() {
+    // The path, its status on the old and on the new version, and whether that is a regression.
+    let table = [
+        ("/cart", 200, 500, true),
+        ("/cart", 200, 503, true),
+        ("/cart", 200, 0, true),
+        ("/", 200, 404, true),
+        ("/cart", 200, 404, false),
+        ("/app.js", 200, 404, false),
+        ("/cart", 200, 302, false),
+        ("/cart", 200, 429, false),
+        ("/cart", 500, 500, false),
+        ("/cart", 410, 500, false),
+    ];
+    for (path, old, new, is_regression) in table {
+        let mut router = Router::after(&["/", "/cart", "/app.js", "/help"]);
+        router.configure(&["old", "new"], None);
+        let mut application = |task: &str, requested: &str| match (requested == path, task) {
+            (false, _) => 200,
+            (true, "old") => old,
+            (true, _) => new,
+        };
+        let expected = is_regression.then(|| (format!("GET {path}"), new));
+        assert_eq!(router.run(3, &mut application), expected, "{path}: {old}, {new}");
+    }
+}
+
+#[test]
+fn a_good_release_gets_each_sample_once_and_the_old_version_none() {
+    let mut router = Router::after(&["/", "/orders/1", "/orders/2", "/help"]);
+    router.configure(&["old", "new"], None);
+    let mut requests = Vec::new();
+    router.run(10, &mut |task, path| {
+        requests.push(format!("{task} {path}"));
+        200
+    });
+    assert_eq!(requests, ["new /", "new /help", "new /orders/1"]);
+    assert_eq!(router.verifier.reports()[0].routes, 3);
+}
+
+#[test]
+fn a_regression_ends_when_the_canary_has_warmed_up() {
+    let mut router = Router::after(&["/", "/cart"]);
+    router.configure(&["old", "new"], None);
+    assert!(router.run(2, &mut |task, _| if task == "new" { 502 } else { 200 }).is_some());
+    assert_eq!(router.run(3, &mut |_, _| 200), None);
+}
+
+#[test]
+fn missing_pages_count_only_if_several_clients_miss_most_of_theirs() {
+    let mut application = |task: &str, path: &str| if task == "new" && path != "/" { 404 } else { 200 };
+    let mut router = Router::after(&["/", "/a", "/b", "/c", "/d"]);
+    router.configure(&["old", "new"], None);
+    assert_eq!(router.run(3, &mut application), None);
+    router.visit(2, "/e");
+    assert_eq!(router.run(3, &mut application), Some(("GET /a".to_owned(), 404)));
+}
+
+#[test]
+fn a_scanner_displaces_only_its_own_routes() {
+    let mut router = Router::after(&["/", "/cart"]);
+    for number in 0..1000 {
+        router.now += Duration::from_millis(1);
+        router.visit(2, &format!("/x{number}"));
+    }
+    router.configure(&["old", "new"], None);
+    let found = router.run(5, &mut |task, path| if (task, path) == ("new", "/cart") { 500 } else { 200 });
+    assert_eq!(found, Some(("GET /cart".to_owned(), 500)));
+}
+
+#[test]
+fn a_stack_check_blames_only_what_worked_just_before_the_deployment() {
+    for (before, after, is_regression) in [(200, 500, true), (500, 500, false), (410, 500, false), (200, 503, false)] {
+        let mut router = Router::after(&["/", "/stock"]);
+        router.configure(&["old"], Some(CheckPhase::Baseline));
+        assert_eq!(router.run(10, &mut |_, path| if path == "/" { 200 } else { before }), None);
+        router.configure(&["old"], Some(CheckPhase::Verify));
+        let found = router.run(3, &mut |_, path| if path == "/" { 200 } else { after });
+        assert_eq!(found.is_some(), is_regression, "{before}, {after}");
+    }
+}
+
+#[test]
+fn a_task_is_ejected_only_while_it_fails_what_another_one_answers() {
+    let (mut router, home) = (Router::after(&["/"]), Route::new("GET", "/"));
+    router.configure(&["a", "b"], None);
+    for (status_at_a, status_at_b, is_ejected) in
+        [(200, 200, false), (500, 500, false), (503, 200, false), (0, 200, true)]
+    {
+        assert!(router.verifier.suspect("a", &home, router.now));
+        router.run(3, &mut |task, _| if task == "a" { status_at_a } else { status_at_b });
+        assert_eq!(router.verifier.is_ejected("a"), is_ejected, "{status_at_a}, {status_at_b}");
+    }
+    assert!(!router.verifier.suspect("b", &home, router.now), "the last task is never ejected");
+    router.run(2, &mut |_, _| 200);
+    assert!(!router.verifier.is_ejected("a") && !router.verifier.has_work());
+}
+
+#[test]
+fn a_route_fails_if_it_has_worked_and_no_success_follows() {
+    let (mut router, order) = (Router::default(), Route::new("POST", "/orders"));
+    router.verifier.record_success(order.clone(), client(1), || None, Duration::ZERO);
+    for route in [&order, &Route::new("POST", "/never-worked")] {
+        router.verifier.record_failure(route, client(1), Outcome::Status(500), Duration::from_secs(60));
+    }
+    let failing = |router: &Router, seconds| router.verifier.failing_routes(Duration::from_secs(seconds));
+    assert_eq!(failing(&router, 61), []);
+    let gap = Some(Duration::from_secs(60));
+    let expected = FailingRoute { route: order.clone(), status: 500, failures: 1, has_several_clients: false, gap };
+    assert_eq!(failing(&router, 65), [expected]);
+    router.verifier.record_success(order, client(2), || None, Duration::from_secs(66));
+    assert_eq!(failing(&router, 66), []);
+}
