@@ -184,7 +184,7 @@ bench: setup-test $(if $(filter-out router%,$(OPTIMISED_PARTS)),dist) $(if $(fil
 	@$(SCRIPT)/setup.sh bench
 	$(if $(OPTIMISED_PARTS),"$(CARGO)" build --locked --release -p skep-router --example standalone)
 	"$(CARGO)" build --locked -p skep-tests --bin peer-bench
-	unshare --mount "$(TESTED)/peer-bench" $(PART)
+	PATH="$(abspath $(OUT))/tools/node/bin:$$PATH" unshare --mount "$(TESTED)/peer-bench" $(PART)
 	@rmdir /run/skep-lab /var/lib/skep-lab 2>/dev/null || true
 
 bench-guard: setup-build ## fail if planner, state, diff or DNS need 10 % more instructions, or an event grows with the cluster; ACCEPT=1 stores the new results

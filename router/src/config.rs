@@ -54,6 +54,8 @@ pub struct Site {
     pub traffic_states: BTreeMap<String, TrafficState>,
     /// The version of each task during an update; a greater one is newer. Empty: all tasks are alike.
     pub versions: BTreeMap<String, u64>,
+    /// The id of the task that each one has replaced in an update.
+    pub predecessors: BTreeMap<String, String>,
     /// The path prefixes whose requests may be replayed; `None`: all.
     pub replay_paths: Option<Vec<String>>,
     /// The order to replay requests for a deployment.

@@ -16,8 +16,8 @@ use crate::ui::style::Tone;
 const LOG_LINES: u64 = 5;
 /// The lines that are searched for the output of a failed request: a few stack traces of Java.
 const SEARCHED_LINES: u64 = 1000;
-/// The first lines of that output that are shown.
-const REQUEST_LINES: usize = 12;
+/// The lines that are shown at each end of that output. Java and Node.js print the error first, and Python last.
+const REQUEST_LINES: usize = 6;
 /// Lines with less time between them belong to one request. Checks repeat their request less often.
 const REQUEST_GAP: SignedDuration = SignedDuration::from_millis(150);
 
@@ -97,7 +97,7 @@ async fn read_log(client: &Client, task: &Task, options: &LogOptions) -> String 
     String::from_utf8_lossy(&log).into_owned()
 }
 
-/// The start of the output of one request, in a log with timestamps. A task that fails a check gets only that request,
+/// The output of one request, in a log with timestamps. A task that fails a check gets only that request,
 /// again and again. So its output is the longest burst of lines that occurs several times, unlike a start or a shutdown.
 fn repeated_output(log: &str) -> Option<String> {
     let (mut bursts, mut previous): (Vec<Vec<&str>>, Option<Timestamp>) = (Vec::new(), None);
@@ -111,7 +111,11 @@ fn repeated_output(log: &str) -> Option<String> {
     }
     let is_repeated = |burst: &&Vec<&str>| bursts.iter().filter(|other| other.len() == burst.len()).count() >= 3;
     let longest = bursts.iter().filter(is_repeated).max_by_key(|burst| burst.len())?;
-    Some(longest[..longest.len().min(REQUEST_LINES)].join("\n"))
+    if longest.len() <= 2 * REQUEST_LINES {
+        return Some(longest.join("\n"));
+    }
+    let (start, end) = (&longest[..REQUEST_LINES], &longest[longest.len() - REQUEST_LINES..]);
+    Some([start, &["..."], end].concat().join("\n"))
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //!
 //! | subject | reference | next state of the sample |
 //! |---|---|---|
+//! | 429 or 503, the first three times | | stays, and the comparison slows down: it may have hit a rate limit |
 //! | succeeds | | `Passed`, for good |
 //! | fails | was not asked | `Suspect` |
 //! | fails | succeeds | `Suspect`; `Regressed` after three such rounds in a row |
@@ -20,8 +21,13 @@ use crate::table::{MAX_ROUTES, Sample};
 
 /// The most samples of a comparison. New routes can appear for as long as it lasts.
 const MAX_SAMPLES: usize = 2 * MAX_ROUTES;
-/// The most replays of a comparison at a time.
+/// The most samples from one client, so that a scanner can't multiply the replays.
+const MAX_SAMPLES_OF_CLIENT: usize = 30;
+/// The most replays at a time, if the subject has no clients and no rate limit. Otherwise there is one.
 const BATCH: usize = 4;
+/// How often a sample may hit a rate limit before its status counts, and the pause of the comparison each time.
+const MAX_THROTTLED_ROUNDS: u32 = 3;
+const THROTTLED_PAUSE: Duration = Duration::from_millis(700);
 /// The rounds that reproduce a failure.
 const REPRODUCTIONS: u32 = 3;
 const SUSPECT_INTERVAL: Duration = Duration::from_millis(300);
@@ -80,6 +86,7 @@ struct Check<R> {
     /// The time of the next replay; `None`: there is none.
     due: Option<Duration>,
     inconclusive_rounds: u32,
+    throttled_rounds: u32,
     /// The last statuses of subject and reference.
     statuses: [u16; 2],
 }
@@ -95,36 +102,46 @@ pub(crate) struct DueReplay<'a, R> {
 pub(crate) struct Comparison<R> {
     exposure: Exposure,
     checks: BTreeMap<Route, Check<R>>,
+    /// The end of the last pause for a rate limit. `None`: there was none.
+    throttled_until: Option<Duration>,
 }
 
 impl<R> Comparison<R> {
     pub(crate) fn new(exposure: Exposure) -> Self {
-        Self { exposure, checks: BTreeMap::new() }
+        Self { exposure, checks: BTreeMap::new(), throttled_until: None }
     }
 
-    /// Adds the samples of routes that it does not have yet.
+    /// Adds the samples of routes that it does not have yet. The most important come first in `samples`.
     pub(crate) fn add<'a>(&mut self, samples: impl IntoIterator<Item = (&'a Route, &'a Arc<Sample<R>>)>)
     where
         R: 'a,
     {
         for (route, sample) in samples {
-            if self.checks.len() < MAX_SAMPLES && !self.checks.contains_key(route) {
-                let (sample, due) = (Arc::clone(sample), Some(Duration::ZERO));
-                let check = Check { sample, state: State::Untried, due, inconclusive_rounds: 0, statuses: [0; 2] };
-                self.checks.insert(route.clone(), check);
+            if !self.checks.contains_key(route) && self.has_room_for(sample.client) {
+                self.checks.insert(route.clone(), Check::new(Arc::clone(sample)));
             }
         }
     }
 
+    fn has_room_for(&self, client: IpAddr) -> bool {
+        let of_client = self.checks.values().filter(|check| check.sample.client == client);
+        self.checks.len() < MAX_SAMPLES && of_client.count() < MAX_SAMPLES_OF_CLIENT
+    }
+
     /// The next replays. While there is a regression, only that is replayed, so the task's log shows its cause.
     pub(crate) fn due(&self, now: Duration) -> Vec<DueReplay<'_, R>> {
+        let batch = match (self.throttled_until, self.exposure) {
+            (Some(until), _) if now < until => 0,
+            (None, Exposure::Isolated) => BATCH,
+            (Some(_), _) | (None, Exposure::Live) => 1,
+        };
         let regressed = self.regressed();
         let is_due = |(route, check): &(&Route, &Check<R>)| {
             check.due.is_some_and(|due| due <= now) && regressed.is_none_or(|(only, _)| only == *route)
         };
         let mut due: Vec<_> = self.checks.iter().filter(is_due).collect();
         due.sort_by_key(|(_, check)| !matches!(check.state, State::Suspect(_)));
-        let replays = due.into_iter().take(BATCH).map(|(route, check)| DueReplay {
+        let replays = due.into_iter().take(batch).map(|(route, check)| DueReplay {
             route,
             sample: &check.sample,
             reference: (check.state != State::Untried).then_some(check.inconclusive_rounds as usize),
@@ -134,6 +151,11 @@ impl<R> Comparison<R> {
 
     pub(crate) fn record(&mut self, route: &Route, subject: Outcome, reference: Option<Outcome>, now: Duration) {
         let Some(check) = self.checks.get_mut(route) else { return };
+        if matches!(subject, Outcome::Status(429 | 503)) && check.throttled_rounds < MAX_THROTTLED_ROUNDS {
+            check.throttled_rounds += 1;
+            self.throttled_until = Some(now + THROTTLED_PAUSE);
+            return;
+        }
         let has_failed = match subject {
             Outcome::NoResponse | Outcome::Status(500..) => true,
             // A script with another hash is gone by design, and a redirect may lead to a login.
@@ -153,14 +175,11 @@ impl<R> Comparison<R> {
         check.due = check.interval().map(|interval| now + interval);
     }
 
-    pub(crate) fn passed(&self) -> impl Iterator<Item = (&Route, &Arc<Sample<R>>)> {
-        let passed = self.checks.iter().filter(|(_, check)| check.state == State::Passed);
-        passed.map(|(route, check)| (route, &check.sample))
-    }
-
     /// The samples that the subject has answered with 2xx.
     pub(crate) fn succeeded(&self) -> impl Iterator<Item = (&Route, &Arc<Sample<R>>)> {
-        self.passed().filter(|(route, _)| Outcome::Status(self.checks[*route].statuses[0]).is_success())
+        let has_succeeded =
+            |check: &Check<R>| check.state == State::Passed && Outcome::Status(check.statuses[0]).is_success();
+        self.checks.iter().filter(move |(_, check)| has_succeeded(check)).map(|(route, check)| (route, &check.sample))
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -197,6 +216,11 @@ impl<R> Comparison<R> {
 }
 
 impl<R> Check<R> {
+    fn new(sample: Arc<Sample<R>>) -> Self {
+        let (state, due) = (State::Untried, Some(Duration::ZERO));
+        Self { sample, state, due, inconclusive_rounds: 0, throttled_rounds: 0, statuses: [0; 2] }
+    }
+
     fn is_missing(&self) -> bool {
         self.statuses[0] == 404
     }

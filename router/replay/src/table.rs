@@ -40,6 +40,8 @@ struct Entry<R> {
     /// The first client. When the table is full, the client with the most routes loses one.
     owner: IpAddr,
     succeeded_at: Option<Duration>,
+    /// The recorded successes. A router leaves out most of those of a busy route.
+    successes: u32,
     /// With the time at which it was taken.
     sample: Option<(Arc<Sample<R>>, Duration)>,
     failures: Option<Failures>,
@@ -71,6 +73,7 @@ impl<R> RouteTable<R> {
     ) {
         let entry = self.entry(route, client);
         (entry.succeeded_at, entry.failures) = (Some(now), None);
+        entry.successes = entry.successes.saturating_add(1);
         let is_fresh = entry.sample.as_ref().is_some_and(|(_, taken_at)| now < *taken_at + SAMPLE_REFRESH);
         if !is_fresh && let Some(sample) = sample().filter(|sample| sample.latency <= MAX_SAMPLE_LATENCY) {
             entry.sample = Some((Arc::new(sample), now));
@@ -103,7 +106,7 @@ impl<R> RouteTable<R> {
         if self.0.len() >= MAX_ROUTES && !self.0.contains_key(&route) {
             self.evict();
         }
-        self.0.entry(route).or_insert(Entry { owner, succeeded_at: None, sample: None, failures: None })
+        self.0.entry(route).or_insert(Entry { owner, succeeded_at: None, successes: 0, sample: None, failures: None })
     }
 
     /// A scanner only displaces its own routes.
@@ -135,8 +138,11 @@ impl<R> RouteTable<R> {
         self.0.get(route)?.sample.as_ref().map(|(sample, _)| sample)
     }
 
+    /// The most used routes first.
     pub(crate) fn samples(&self) -> impl Iterator<Item = (&Route, &Arc<Sample<R>>)> {
-        self.0.iter().filter_map(|(route, entry)| Some((route, &entry.sample.as_ref()?.0)))
+        let mut entries: Vec<_> = self.0.iter().collect();
+        entries.sort_by_key(|(_, entry)| std::cmp::Reverse(entry.successes));
+        entries.into_iter().filter_map(|(route, entry)| Some((route, &entry.sample.as_ref()?.0)))
     }
 
     /// All routers prefer the same routes, so that the managers can add up their failures.

@@ -83,7 +83,7 @@ fn only_what_fails_on_the_new_version_alone_is_a_regression() {
             (true, _) => new,
         };
         let expected = is_regression.then(|| (format!("GET {path}"), new));
-        assert_eq!(router.run(3, &mut application), expected, "{path}: {old}, {new}");
+        assert_eq!(router.run(5, &mut application), expected, "{path}: {old}, {new}");
     }
 }
 
@@ -131,13 +131,27 @@ fn a_scanner_displaces_only_its_own_routes() {
 }
 
 #[test]
+fn a_rate_limit_slows_the_replays_down_and_spares_the_current_version() {
+    let mut router = Router::default();
+    (0..100).for_each(|number| router.visit(2, &format!("/x{number}")));
+    router.configure(&["old", "new"], None);
+    let mut requests = 0;
+    let found = router.run(30, &mut |task, _| {
+        assert_eq!(task, "new");
+        requests += 1;
+        if requests % 2 == 0 { 200 } else { 503 }
+    });
+    assert_eq!((found, router.verifier.reports()[0].routes), (None, 30));
+}
+
+#[test]
 fn a_stack_check_blames_only_what_worked_just_before_the_deployment() {
     for (before, after, is_regression) in [(200, 500, true), (500, 500, false), (410, 500, false), (200, 503, false)] {
         let mut router = Router::after(&["/", "/stock"]);
         router.configure(&["old"], Some(CheckPhase::Baseline));
         assert_eq!(router.run(10, &mut |_, path| if path == "/" { 200 } else { before }), None);
         router.configure(&["old"], Some(CheckPhase::Verify));
-        let found = router.run(3, &mut |_, path| if path == "/" { 200 } else { after });
+        let found = router.run(5, &mut |_, path| if path == "/" { 200 } else { after });
         assert_eq!(found.is_some(), is_regression, "{before}, {after}");
     }
 }
@@ -150,7 +164,7 @@ fn a_task_is_ejected_only_while_it_fails_what_another_one_answers() {
         [(200, 200, false), (500, 500, false), (503, 200, false), (0, 200, true)]
     {
         assert!(router.verifier.suspect("a", &home, router.now));
-        router.run(3, &mut |task, _| if task == "a" { status_at_a } else { status_at_b });
+        router.run(4, &mut |task, _| if task == "a" { status_at_a } else { status_at_b });
         assert_eq!(router.verifier.is_ejected("a"), is_ejected, "{status_at_a}, {status_at_b}");
     }
     assert!(!router.verifier.suspect("b", &home, router.now), "the last task is never ejected");

@@ -233,7 +233,7 @@ impl<R> Verifier<R> {
         let has_reference = !self.references().is_empty();
         let mut reports = Vec::new();
         for (subject, comparison) in &self.comparisons {
-            let routes = u32::try_from(comparison.passed().count()).unwrap_or(u32::MAX);
+            let routes = u32::try_from(comparison.succeeded().count()).unwrap_or(u32::MAX);
             let (is_running, regression) = (has_reference && comparison.is_running(), comparison.regression());
             let is_reported = match subject {
                 // The managers wait for this report.

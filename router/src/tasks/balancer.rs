@@ -52,6 +52,8 @@ struct Member {
     traffic_state: TrafficState,
     /// See [`Site::versions`].
     version: u64,
+    /// The tag of its predecessor, whose sticky clients it takes over. Otherwise the first new task would get most of them.
+    inherited_tag: Option<String>,
 }
 
 /// What decides about the task of a request.
@@ -85,6 +87,10 @@ impl Member {
             TrafficState::Regular if self.task.is_ejected() => Rank::Ejected,
             TrafficState::Regular => Rank::Regular,
         }
+    }
+
+    fn has_tag(&self, tag: &[u8]) -> bool {
+        self.task.tag.as_bytes() == tag || self.inherited_tag.as_ref().is_some_and(|own| own.as_bytes() == tag)
     }
 
     fn is_usable(&self) -> bool {
@@ -135,6 +141,7 @@ impl Balancer {
                 task: task.unwrap_or_else(|| Arc::new(ReadyTask::new(id, *address, site, threads))),
                 traffic_state: site.traffic_state(id),
                 version: site.versions.get(id).copied().unwrap_or_default(),
+                inherited_tag: site.predecessors.get(id).filter(|_| site.sticky).map(|old| tag(old)),
             });
         }
         members.sort_by_key(|member| Reverse(member.version));
@@ -183,7 +190,7 @@ impl Balancer {
         let untried = members.iter().filter(|member| !failed.contains(&member.task.address));
         let rank = untried.clone().map(Member::rank).min()?.min(worst);
         let best = untried.clone().filter(|member| member.rank() <= rank);
-        let preferred = choice.preferred.and_then(|tag| best.clone().find(|member| member.task.tag.as_bytes() == tag));
+        let preferred = choice.preferred.and_then(|tag| best.clone().find(|member| member.has_tag(tag)));
         let of_version = || {
             let version = version_of(choice, &members)?;
             self.next_in_turn(best.clone().filter(|member| member.version == version))

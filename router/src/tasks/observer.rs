@@ -8,9 +8,11 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE};
+use http::header::{
+    COOKIE, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE, SET_COOKIE,
+};
 use http::request::Parts;
-use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use parking_lot::{Mutex, MutexGuard};
 use skep_replay::{Outcome, Route, RouteKey, Sample, Verifier};
 use tokio::time::Instant;
@@ -123,10 +125,35 @@ pub(super) fn sample<B>(
     for condition in [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE, RANGE] {
         head.headers.remove(condition);
     }
+    remove_rotating_cookies(&mut head.headers, response.headers());
     head.headers.insert(REPLAY_HEADER, HeaderValue::from_static("1"));
     // Copies, so that the sample does not keep the buffer of its connection.
     unshare(&mut head.headers);
     head.uri = target.parse().ok()?;
-    let is_page = media_type(response.headers()).eq_ignore_ascii_case("text/html");
+    let is_page = is_html(response.headers());
     Some(Sample { request: head, client: client.address, is_page, latency })
+}
+
+pub(super) fn is_html(response: &HeaderMap) -> bool {
+    media_type(response).eq_ignore_ascii_case("text/html")
+}
+
+/// Some cookies are valid once, and an application that sees one again assumes a theft and logs the user out. These are
+/// the cookies that the response replaces, and the tokens with which a task that lacks the session would begin one.
+fn remove_rotating_cookies(request: &mut HeaderMap, response: &HeaderMap) {
+    let name_of = |cookie: &str| cookie.split('=').next().unwrap_or_default().trim().to_ascii_lowercase();
+    let lines = |headers: &HeaderMap, name| -> Vec<String> {
+        headers.get_all(name).iter().map(|line| String::from_utf8_lossy(line.as_bytes()).into_owned()).collect()
+    };
+    let replaced: Vec<String> = lines(response, SET_COOKIE).iter().map(|line| name_of(line)).collect();
+    let rotates = |name: String| replaced.contains(&name) || name.contains("remember") || name.contains("refresh");
+    let sent = lines(request, COOKIE);
+    let cookies = sent.iter().flat_map(|line| line.split(';')).map(str::trim);
+    let kept: Vec<&str> = cookies.filter(|cookie| !rotates(name_of(cookie))).collect();
+    request.remove(COOKIE);
+    if !kept.is_empty()
+        && let Ok(line) = HeaderValue::try_from(kept.join("; "))
+    {
+        request.insert(COOKIE, line);
+    }
 }

@@ -64,9 +64,9 @@ async fn send(balancer: &Balancer, task_id: &str, head: &Parts, limit: Duration)
         let mut link = Link::open(task.address, kind, limit).await.ok()?;
         let response = timeout_at(deadline, link.send(task.with_scheme(request))).await.ok()?.ok()?;
         let status = response.status().as_u16();
-        // A body may be endless by design, so only an error counts.
-        let rest = timeout_at(deadline, discard(response.into_body())).await;
-        rest.unwrap_or(Ok(())).ok().map(|()| status)
+        // A body that is endless by design times out at the reference too.
+        timeout_at(deadline, discard(response.into_body())).await.ok()?.ok()?;
+        Some(status)
     };
     exchange.await.map_or(Outcome::NoResponse, Outcome::Status)
 }

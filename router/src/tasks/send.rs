@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::balancer::{Balancer, Choice};
 use super::link::{Link, LinkKind, OpenError};
-use super::observer::{self, Observed};
+use super::observer::{self, Observed, is_html};
 use super::task::{Lease, ReadyTask};
 use super::upload::{Upload, UploadProgress};
 use crate::limits::Limits;
@@ -147,7 +147,7 @@ impl Delivery<'_> {
             };
             unanswered.may_be_late = false;
             let unsent = match result {
-                Ok(response) if response.status() == StatusCode::NOT_FOUND => {
+                Ok(response) if self.is_not_found(&response) => {
                     self.balancer.end_outage(&lease);
                     let elsewhere = Box::pin(self.ask_other_version(&lease.task, copy)).await;
                     return Ok(elsewhere.unwrap_or((response, lease)));
@@ -185,7 +185,14 @@ impl Delivery<'_> {
         };
         let response = timeout(FALLBACK_TIMEOUT, exchange).await.ok()??;
         let has_resource = response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
-        has_resource.then_some((response, lease))
+        (has_resource && !self.is_not_found(&response)).then_some((response, lease))
+    }
+
+    /// The server of a single-page application answers each unknown path with its page, also that of a script.
+    fn is_not_found(&self, response: &Response<Incoming>) -> bool {
+        let is_asset = [".js", ".mjs", ".css"].into_iter().any(|extension| self.path.ends_with(extension));
+        let is_page = || response.status() == StatusCode::OK && is_html(response.headers());
+        response.status() == StatusCode::NOT_FOUND || (is_asset && is_page())
     }
 
     fn observed(&self) -> Observed<'_> {

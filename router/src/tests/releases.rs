@@ -68,7 +68,9 @@ async fn a_canary_gets_only_replays_while_there_is_another_task() -> Result<()> 
     let ((new, seen), old) = (mirror("new").await?, mirror("old").await?.0);
     let with_paths = |site| config([Site { replay_paths: Some(vec!["/shop".into()]), ..site }]);
     let rig = Rig::new(with_paths(site("a", &[old])))?;
-    for request in [post(), get("a/shopping", ""), get("a/shop/1?q=x", "Cookie: id=7\r\nIf-None-Match: x\r\n")] {
+    for request in
+        [post(), get("a/shopping", ""), get("a/shop/1?q=x", "Cookie: id=7; remember-me=x\r\nIf-None-Match: x\r\n")]
+    {
         has(&rig.ask(request).await?, "old: ");
     }
     rig.server.configure(with_paths(with(TrafficState::Canary, &[new, old])), &[]);
@@ -81,7 +83,7 @@ async fn a_canary_gets_only_replays_while_there_is_another_task() -> Result<()> 
     .await?;
     let replays = seen.lock().clone();
     assert_eq!(replays.len(), 1);
-    has(&replays[0], "GET /shop/1?q=x|cookie: id=7|skep-replay: 1|!if-none-match");
+    has(&replays[0], "GET /shop/1?q=x|cookie: id=7|!remember|skep-replay: 1|!if-none-match");
     rig.server.configure(config([with(TrafficState::Canary, &[new])]), &[]);
     has(&rig.ask(post()).await?, "new: ");
     Ok(())

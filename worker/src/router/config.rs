@@ -47,6 +47,9 @@ pub(super) fn of(
                     site.tasks.insert(id.clone(), SocketAddr::new(address.ip(), port.unwrap_or(address.port())));
                     site.traffic_states.extend(state.map(|state| (id.clone(), state)));
                     site.versions.insert(id.clone(), endpoint.spec_version);
+                    if !endpoint.replaced_task_id.is_empty() {
+                        site.predecessors.insert(id.clone(), endpoint.replaced_task_id.clone());
+                    }
                     site.tls_tasks.extend(has_tls.then(|| id.clone()));
                 }
             }
@@ -155,7 +158,7 @@ fn site(
     assigned: &SiteAssignment,
     http: HttpSettings,
     port: Option<u16>,
-    Site { tasks, traffic_states, versions, tls_tasks, .. }: Site,
+    Site { tasks, traffic_states, versions, predecessors, tls_tasks, .. }: Site,
 ) -> Site {
     let is_own = |address: &String| !assigned.shadowed.contains(address);
     let routes = http
@@ -172,6 +175,7 @@ fn site(
         traffic_states,
         // After a rollback, tasks with the same content can have different numbers for good.
         versions: if assigned.is_updating { versions } else { BTreeMap::new() },
+        predecessors,
         replay_paths: http.replay_paths,
         stack_check: assigned.stack_check.map(Into::into),
         tls_tasks,

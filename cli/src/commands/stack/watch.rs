@@ -213,7 +213,7 @@ impl<'a> DeploymentWatcher<'a> {
             return self.remark(format!("{service}: waiting for {}", waits_for.join(", ")));
         }
         if !error.is_empty() {
-            self.remark(format!("{service}: {}", Tone::Bad.paint(error)))?;
+            self.remark(format!("{service}: {}", Tone::Bad.paint(error.trim_start_matches("task: "))))?;
         }
         if *routes_compared > 0 {
             self.remark(format!("{service}: {}", compared(*routes_compared)))?;

@@ -8,8 +8,8 @@ use skep_domain::defaults;
 use skep_domain::nodes::is_unreachable;
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::{
-    Assignment, AssignmentKey, Network, NetworkAssignment, NetworkChange, NetworkPeer, Node, PortConfig, Service,
-    ServiceAssignment, ServiceEndpoint, Task, assignment::Kind,
+    Assignment, AssignmentKey, Network, NetworkAssignment, NetworkChange, NetworkPeer, Node, PortConfig,
+    ReplacementCause, Service, ServiceAssignment, ServiceEndpoint, Task, assignment::Kind,
 };
 use skep_state::{Owner, State};
 
@@ -174,7 +174,7 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
     );
     let is_ingress = state.ingress().is_some_and(|ingress| ingress.id() == network_id);
     let is_routed = is_ingress && task.http_port.is_some();
-    let is_update = task.replaces().cause() == skep_proto::v1::ReplacementCause::Update;
+    let is_update = task.replaces().cause() == ReplacementCause::Update;
     let endpoint = ServiceEndpoint {
         task_id: task.id.clone(),
         service_id: task.service_id.clone(),

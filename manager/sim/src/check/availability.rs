@@ -316,7 +316,7 @@ fn is_slot_needed(process: &TaskProcess, service: &Service, view: ClusterView<'_
 fn must_start_first(process: &TaskProcess, service: &Service) -> bool {
     let task = service.spec().task();
     // Without room for both tasks, only the single replica of a service with a fixed order waits.
-    let never_yields = service.spec().replicas() == Some(1) && !service.labels().contains_key("skep.update");
+    let never_yields = service.spec().replicas() == Some(1) && !super::view::has_automatic_pace(service);
     update_config(service).order() == UpdateOrder::StartFirst
         && service.spec().replicas().is_some()
         && (never_yields || reserved_memory(task) == 0)

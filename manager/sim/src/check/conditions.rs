@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Condition, ConditionKind as Kind, RestartCondition, Service};
+use skep_proto::v1::{Condition, ConditionKind as Kind, RequestFault, RestartCondition, Service, Task};
 
 use super::history::{Disturbances, is_fault_free, machine_fault};
 use super::view::image_of;
@@ -143,7 +143,14 @@ fn check_requests(service: &Service, is_shown: bool, view: ClusterView<'_>, comp
         .map(|(process, _)| routers.failing_for(process, view.now).is_some())
         .collect();
     if failing.contains(&true) {
-        if has_clients(view) && !failing.contains(&false) {
+        // After a rollback, the service may have lost the host name that its task was created for.
+        let has_route = service.labels().contains_key("skep.http");
+        if has_route && has_clients(view) && !failing.contains(&false) {
+            // Routers report a route only after it has failed for some time.
+            let is_recent = |task: &Task| task.meta().updated_at() + 2 * RequestFault::DELAY > view.now;
+            let has_changed = view.state.tasks_of_service(service.id()).any(|task| is_recent(task));
+            let exemption = comparison.exemption.or(has_changed.then_some(Exemption::Recent));
+            let mut comparison = Comparison { exemption, findings: comparison.findings };
             comparison.require_shown(is_shown, format_args!("all requests of {name} fail"));
         }
     } else if view.world.processes_of(service).any(|process| process.runs() && process.workload.has_port()) {

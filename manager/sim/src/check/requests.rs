@@ -1,4 +1,4 @@
-//! A bad release gets only the requests that routers can repeat, if it starts beside a version that works.
+//! A bad release gets no request of a client, if it starts beside a version that works.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -21,7 +21,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Service, UpdateConfig, UpdateOrder};
 
 use super::history::{Disturbances, REACTION_TIME, deregistration_time, is_under_control, machine_fault};
-use super::view::{image_of, is_rolling_back, parallelism, update_config};
+use super::view::{DEFAULT_MONITOR, has_automatic_pace, image_of, is_rolling_back, parallelism, update_config};
 use super::{CheckResults, ClusterView, Exemption, Mark, Violation};
 use crate::script::Behaviour;
 use crate::world::{End, SlotId, TaskProcess};
@@ -32,6 +32,10 @@ const CRASH_LOOP: usize = 3;
 const ERRORS_TIME: Duration = Duration::from_secs(20);
 /// The readiness timeout, and the time for which a slow start may explain a closed port.
 const START_TIME: Duration = Duration::from_secs(130);
+/// With the automatic pace and the default monitor time, the tasks after the first one are monitored for this time.
+const AFTER_CANARY_TIME: Duration = Duration::from_secs(2);
+/// The last old tasks of a service with a host name stay for this time.
+const RETIREMENT_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Rollouts {
@@ -398,7 +402,11 @@ impl<'a> Timeline<'a> {
         if !was_converged {
             return findings.check(Violation::SlowRollout).skip(Exemption::Unconverged);
         }
-        let Some(deadline) = self.deadline(turns) else { return };
+        let Some(mut deadline) = self.deadline(turns) else { return };
+        let is_routed = |pid: &usize| self.view.world.processes[*pid].workload.is_routed();
+        if turns >= self.change.slots && self.change.old.iter().any(is_routed) {
+            deadline = deadline + RETIREMENT_TIME;
+        }
         let was_killed = |process: &TaskProcess| process.has_ended_as(End::Killed) && process.has_ended_after(*since);
         findings
             .check(Violation::SlowRollout)
@@ -419,7 +427,7 @@ impl<'a> Timeline<'a> {
         } else {
             let ends = firsts.filter_map(|first| self.end_of_turn(first, config.delay(), config.monitor()));
             // Until one task is verified, the automatic pace replaces one at a time.
-            let is_cautious = service.labels().contains_key("skep.update") && turns > 0;
+            let is_cautious = has_automatic_pace(service) && turns > 0;
             let verified_at = if is_cautious { self.verified_at(config.monitor())? } else { *since };
             let free_at = match turns.checked_sub(parallelism(config)) {
                 Some(ended_turns) => ends.sorted().nth(ended_turns)?,
@@ -563,8 +571,17 @@ impl<'a> Timeline<'a> {
             let task = self.view.state.task(process.task().id());
             process.started < *since || task.is_some_and(|task| task.restarts_verified_task())
         };
+        let has_served = |process: &TaskProcess| {
+            process
+                .serves_from()
+                .is_some_and(|from| process.serves(from + config.monitor()) && from + config.monitor() <= self.view.now)
+        };
+        let follows_canary = has_automatic_pace(service)
+            && config.monitor() == DEFAULT_MONITOR
+            && self.new.iter().any(|process| has_served(process));
+        let monitor = if follows_canary { AFTER_CANARY_TIME } else { config.monitor() };
         let unfinished = serving.find(|process| {
-            let is_monitored = process.serves(self.view.now - config.monitor()) || is_untouched(process);
+            let is_monitored = process.serves(self.view.now - monitor) || is_untouched(process);
             process.workload.image() != image_of(service) || !is_monitored
         });
         findings

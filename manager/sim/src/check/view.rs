@@ -7,7 +7,8 @@ use skep_proto::id::NodeId;
 use skep_proto::time::{UnixTime, duration_ns};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{
-    Availability, FailureAction, MountType, PublishMode, Service, Task, TaskSpec, TaskState, UpdateConfig, UpdateState,
+    Availability, FailureAction, MountType, PublishMode, Service, Task, TaskSpec, TaskState, UpdateConfig, UpdateOrder,
+    UpdateState,
 };
 use skep_state::State;
 
@@ -15,7 +16,7 @@ use crate::managers::Managers;
 use crate::script::{Behaviour, NODE_LABEL, OVERLAP_LABEL, Overlap};
 use crate::world::{TaskProcess, World, reserved_memory};
 
-const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
+pub(super) const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy)]
 pub(crate) struct ClusterView<'a> {
@@ -116,12 +117,42 @@ pub(super) fn is_rolling_back(service: &Service) -> bool {
     matches!(service.update_status().state().for_clients(), UpdateState::RollbackStarted | UpdateState::RollbackPaused)
 }
 
-/// The configuration with which the tasks of a service are replaced now, with Docker's defaults.
+/// The configuration with which the tasks of a service are replaced now, with its defaults.
 pub(super) fn update_config(service: &Service) -> UpdateConfig {
     let given = if is_rolling_back(service) { service.spec().rollback } else { service.spec().update };
-    let config = given.unwrap_or(UpdateConfig { parallelism: 1, ..UpdateConfig::default() });
+    let config = given.unwrap_or_else(|| default_config(service));
     let monitor_ns = if config.monitor_ns == 0 { duration_ns(DEFAULT_MONITOR) } else { config.monitor_ns };
     UpdateConfig { monitor_ns, ..config }
+}
+
+/// Those of Docker, unless the service has a host name and no update settings.
+fn default_config(service: &Service) -> UpdateConfig {
+    let mut config = UpdateConfig { parallelism: 1, ..UpdateConfig::default() };
+    if is_protected_by_default(service) && !is_rolling_back(service) {
+        config.set_failure_action(FailureAction::Rollback);
+    }
+    if starts_first_by_default(service) {
+        config.parallelism = service.spec().replicas().unwrap_or_default().div_ceil(4).max(1);
+        config.set_order(UpdateOrder::StartFirst);
+    }
+    config
+}
+
+fn is_protected_by_default(service: &Service) -> bool {
+    service.spec().update.is_none() && service.labels().contains_key("skep.http")
+}
+
+fn starts_first_by_default(service: &Service) -> bool {
+    let spec = service.spec();
+    is_protected_by_default(service)
+        && spec.replicas().is_some()
+        && spec.task().container().exclusive_mounts().next().is_none()
+        && spec.endpoint().ports.iter().all(|port| port.mode() == PublishMode::Ingress)
+}
+
+/// Whether an update begins with one task, and may stop first where there is no room.
+pub(super) fn has_automatic_pace(service: &Service) -> bool {
+    service.labels().contains_key("skep.update") || starts_first_by_default(service)
 }
 
 pub(super) fn parallelism(config: &UpdateConfig) -> usize {

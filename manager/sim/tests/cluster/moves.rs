@@ -388,7 +388,14 @@ fn what_would_fail_is_refused_before_anything_changes() {
             "node1",
             "not available for new tasks",
         ),
-        (|world| world.update("backup", |spec| scale(spec, 2)), "node1", "one volume data on each node"),
+        (
+            |world| {
+                let mode = Some(service_spec::Mode::Global(Global {}));
+                world.create("agent", ServiceSpec { mode, ..mounting("agent", &["data"]) }).unwrap();
+            },
+            "node1",
+            "one volume data on each node",
+        ),
         (|world| world.set_connected("node0", false), "node1", "node host-node0 of volume data is down"),
         (|world| world.set_connected("node1", false), "node1", "node host-node1 is down"),
         (

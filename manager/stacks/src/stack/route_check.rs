@@ -51,7 +51,7 @@ pub(super) fn of(
         let comparison = comparison(state, service, check);
         if let Some(regression) = regression(state, service, &comparison) {
             let is_starting = regression.failed_check() == FailedCheck::Unresponsive;
-            let limit = timeout.unwrap_or(if is_starting { START_TIMEOUT } else { ERRORS_TIMEOUT });
+            let limit = if is_starting { timeout.unwrap_or(START_TIMEOUT) } else { ERRORS_TIMEOUT };
             return RouteCheck::Regressed { cause: describe(service, regression), until: since + limit };
         }
         let is_incomplete = comparison.routers < routing::routers(state).count();
@@ -90,9 +90,12 @@ pub(super) fn describe(service: &Service, regression: &Regression) -> String {
 /// that others depend on come first in `steps`.
 pub(super) fn failure(state: &State, steps: &[StackStep], cause: &str) -> DeploymentFailure {
     let changed = steps.iter().filter(|step| step.is_changed);
-    let mut changed = changed.filter_map(|step| state.service(ServiceId::new(&step.service_id)));
+    let changed = changed.filter_map(|step| state.service(ServiceId::new(&step.service_id)));
     let cause = format!("{cause}; {NO_VERIFY_HINT}");
-    let Some(service) = changed.find(|service| !service.is_job()) else { return DeploymentFailure::because(cause) };
-    let task = state.tasks_of_service(service.id()).find(|task| is_available(state, task));
-    DeploymentFailure { cause, service: service.name().to_owned(), task: task.map(|task| task.id().to_owned()) }
+    for service in changed.filter(|service| !service.is_job()) {
+        if let Some(task) = state.tasks_of_service(service.id()).find(|task| is_available(state, task)) {
+            return DeploymentFailure { cause, service: service.name().to_owned(), task: Some(task.id().to_owned()) };
+        }
+    }
+    DeploymentFailure::because(cause)
 }

@@ -74,13 +74,13 @@ configs:
 
 #[test]
 fn replays_find_a_broken_route_and_a_broken_internal_service() -> Result<()> {
-    let cluster = Cluster::up("replays", 1, 1)?;
+    let cluster = Cluster::up("replays", 2, 1)?;
     cluster.load_shell("n1")?;
     let http_client = HttpClient::new(&cluster)?;
     let deploy = |web: &str, api: &str| {
         let file = http_client
             .write("compose.yml", &SHOP.replace("=WEB", &format!("={web}")).replace("=API", &format!("={api}")));
-        file.map(|file| format!("stack deploy --yes --timeout 20s -c {file} shop"))
+        file.map(|file| format!("stack deploy --yes -c {file} shop"))
     };
     skep(&cluster, "n1", &deploy("none", "none")?)?;
     http_client.trust(&skep(&cluster, "n1", "route ca")?)?;
@@ -114,7 +114,7 @@ fn replays_find_a_broken_route_and_a_broken_internal_service() -> Result<()> {
 
 #[test]
 fn a_service_without_update_settings_is_protected_with_the_docker_client() -> Result<()> {
-    let cluster = Cluster::up("protected", 1, 0)?;
+    let cluster = Cluster::up("protected", 1, 1)?;
     cluster.load_shell("n1")?;
     let http_client = HttpClient::new(&cluster)?;
     let docker = |line: &str| skep_tests::docker(&cluster.lab, "n1", None, &line.split(' ').collect::<Vec<_>>());
