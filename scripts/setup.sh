@@ -157,6 +157,9 @@ setup_bench() {
     client traefik "$traefik" from_conda traefik "$traefik" bin
     client gunicorn-image debian gunicorn_with_python
     client php-image debian with_matching 'php* nginx_* tzdata*' php-fpm nginx
+    node_js
+    site=$PWD/tests/releases/vite
+    client vite "$(cat "$site"/*.* "$site"/src/* | cksum | cut -d ' ' -f 1)" npm_project "$site"
 }
 
 setup_release() {
@@ -273,6 +276,11 @@ from_pypi() {
 
 from_npm() {
     npm install --prefix . --ignore-scripts --no-audit "$@"
+}
+
+# A copy of the project in the directory $1, with the packages of its lock file.
+npm_project() {
+    cp -R "$1/." . && npm ci --include=dev
 }
 
 # $1: a package of conda-forge and, without "-cli", its program, $2: its version, $3: the directory for the program.

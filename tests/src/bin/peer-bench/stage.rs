@@ -19,6 +19,8 @@ use crate::{POLL_INTERVAL, WAIT_TIMEOUT};
 /// The data directory and the runtime directory of labs.
 const DATA: &str = "/var/lib/skep-lab";
 const RUN: &str = "/run/skep-lab";
+/// Debian's client.
+const DOCKER: &str = "/usr/bin/docker";
 
 /// What is compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,7 +109,7 @@ pub(crate) fn on_stage_with<T>(
 ) -> Result<T> {
     let _fresh = [Fresh::disk(4 << 30)?, Fresh::memory()?];
     let (name, stage, client) = match engine.is_docker() {
-        true => ("bench-peer", Stage::Machines, PathBuf::from("/usr/bin/docker")),
+        true => ("bench-peer", Stage::Machines, PathBuf::from(DOCKER)),
         false => ("bench-skep", Stage::Swarm, built("skep")?),
     };
     let plan = Plan { stage, ..Plan::new(name, nodes, nodes) };
@@ -161,8 +163,17 @@ impl Contestant {
 
     /// The engine's client for a node. It is stopped after `limit`.
     pub(crate) fn client(&self, node: &str, limit: Duration) -> Command {
+        self.client_command(&self.client, node, limit)
+    }
+
+    /// The same with Docker's client, whatever the engine is.
+    pub(crate) fn docker_client(&self, node: &str, limit: Duration) -> Command {
+        self.client_command(Path::new(DOCKER), node, limit)
+    }
+
+    fn client_command(&self, client: &Path, node: &str, limit: Duration) -> Command {
         let mut command = Command::new("timeout");
-        command.arg(limit.as_secs().to_string()).arg(&self.client);
+        command.arg(limit.as_secs().to_string()).arg(client);
         command.arg("-H").arg(format!("unix://{}", self.socket(node).display()));
         command
     }

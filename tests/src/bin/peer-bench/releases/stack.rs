@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -10,22 +10,22 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::Serialize;
 use serde_json::{Value, json};
 use skep_tests::retry;
-use skep_tests::status::findings;
+use skep_tests::status::{Finding, findings};
 use tempfile::NamedTempFile;
 
-use super::load::{Requests, Site};
-use super::scenarios::{Change, PHP, Scenario};
+use super::load::{self, Requests};
+use super::scenarios::{Api, Change, Clients, Scenario};
+use super::site::Site;
+use super::{browser, compose};
 use crate::WAIT_TIMEOUT;
 use crate::stage::{Contestant, Engine};
 
-/// The network of Traefik and its services.
-pub(super) const PROXY_NETWORK: &str = "proxy";
-/// What Skep has to print for the wrong port.
-const CAUSE: &str = "listens on 8080, not 8000";
 /// Several stacks poll at the same time, on the CPUs that are measured.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Requests go on for this long after a result, because old tasks may stop after it.
 const AFTER_RESULT: Duration = Duration::from_secs(2);
+/// How long the routers may take to serve a deployed version.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Each release has one of the first three.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -34,7 +34,11 @@ pub(super) enum Event {
     RolledBack,
     Failed,
     CauseShown,
+    CauseMissing,
+    DeployedWithFlag,
     ConditionShown,
+    RouteShown,
+    RouteMissing,
     RolledBackLater,
 }
 
@@ -43,6 +47,10 @@ pub(super) struct Measurement {
     /// Each with the seconds since the start of its release.
     pub(super) events: Vec<(Event, f64)>,
     pub(super) requests: Requests,
+    /// For each command that has printed it, the number of routes that were compared.
+    pub(super) routes_compared: Vec<u32>,
+    /// What else the commands and the status have shown.
+    pub(super) remarks: Vec<String>,
     /// Why the scenario could not be completed.
     pub(super) error: Option<String>,
 }
@@ -51,15 +59,24 @@ struct Stack<'a> {
     contestant: &'a Contestant,
     scenario: &'a Scenario,
     name: String,
+    /// The service that the releases change.
     service: String,
     file: NamedTempFile,
+}
+
+/// What a command has printed.
+struct Output {
+    status: Option<i32>,
+    /// Each with the seconds since the start of the command.
+    lines: Vec<(f64, String)>,
 }
 
 /// Call it in the network namespace of the clients. `name` has to be new: the volume of a stack stays.
 pub(super) fn measure(contestant: &Contestant, scenario: &Scenario, name: &str) -> Measurement {
     let mut measurement = Measurement::default();
     let result = NamedTempFile::new().map_err(Into::into).and_then(|file| {
-        let stack = Stack { contestant, scenario, name: name.to_owned(), service: format!("{name}_web"), file };
+        let service = format!("{name}_{}", if scenario.api == Some(Api::Released) { "api" } else { "web" });
+        let stack = Stack { contestant, scenario, name: name.to_owned(), service, file };
         let result = stack.run(&mut measurement);
         if let Err(error) = contestant.ok("n1", &["stack", "rm", name]) {
             eprintln!("stack {name} was not removed: {error:#}");
@@ -76,75 +93,163 @@ impl Stack<'_> {
         self.contestant.engine == Engine::Skep
     }
 
+    fn uses_docker_client(&self) -> bool {
+        !self.is_skep() || matches!(self.scenario.change, Change::DockerServiceUpdate | Change::DockerStackDeploy)
+    }
+
     fn run(&self, measurement: &mut Measurement) -> Result<()> {
-        let proxy = format!("{}:80", self.contestant.lab.address("n1")?).parse()?;
-        let site = Site { proxy, host: format!("{}.test", self.name) };
-        ensure!(self.apply(0, &mut Vec::new())? == Some(0), "the first deployment failed");
-        let mut containers = BTreeSet::new();
-        retry(Duration::from_secs(60), POLL_INTERVAL, "answers of all replicas", || {
-            for _ in 0..self.scenario.replicas {
-                containers.insert(site.request("GET")?);
-            }
-            ensure!(containers.len() >= self.scenario.replicas, "only {containers:?} answer");
-            Ok(())
-        })?;
+        let site = Site::new(&self.contestant.lab, compose::host(&self.name))?;
+        ensure!(self.execute(self.deploy_command(0)?)?.status == Some(0), "the first deployment failed");
+        self.await_replicas(&site)?;
         if self.scenario.mode == "database" {
             self.contestant.ok("n1", &["service", "scale", &format!("{}_db=0", self.name)])?;
         }
-        let releases =
-            || (1..=self.scenario.releases).try_for_each(|number| self.release(number, &mut measurement.events));
-        let (result, requests) = site.visit_during(releases);
+        let releases = || (1..=self.scenario.releases).try_for_each(|version| self.release(version, measurement));
+        let (result, requests) = self.with_clients(&site, releases)?;
         measurement.requests = requests;
-        result
-    }
-
-    fn release(&self, version: usize, events: &mut Vec<(Event, f64)>) -> Result<()> {
-        let begun = Instant::now();
-        let result = match self.apply(version, events)? {
-            Some(0) if self.is_skep() => Event::Deployed,
-            Some(0) => self.await_swarm(version)?,
-            Some(2) => Event::RolledBack,
-            _ => Event::Failed,
-        };
-        events.push((result, begun.elapsed().as_secs_f64()));
-
-        let end = Duration::from_secs(self.scenario.observed_seconds).max(begun.elapsed() + AFTER_RESULT);
-        let mut later = BTreeSet::new();
-        while begun.elapsed() < end {
-            if result == Event::Deployed && self.is_skep() {
-                let new = self.late_events(version)?.into_iter().filter(|event| later.insert(*event));
-                events.extend(new.map(|event| (event, begun.elapsed().as_secs_f64())));
-            }
-            thread::sleep(POLL_INTERVAL);
+        result?;
+        if self.scenario.change == Change::DeployAndOverrule {
+            self.overrule(&site, measurement)?;
         }
         Ok(())
     }
 
-    /// Runs the command of a version, and returns its exit status. Only Skep's command waits for the result.
-    fn apply(&self, version: usize, events: &mut Vec<(Event, f64)>) -> Result<Option<i32>> {
-        fs::write(&self.file, self.compose_file(version).to_string())?;
-        let file = self.file.path().to_string_lossy();
-        let deploy = ["stack", "deploy", "--resolve-image=never", "--compose-file", &file, &self.name];
-        let mut command = self.contestant.client("n1", WAIT_TIMEOUT);
-        match if version == 0 { Change::Deploy } else { self.scenario.change } {
-            Change::Deploy => command.args(deploy),
-            Change::DeployWithLateRollback => command.args(deploy).args(["--on-late-failure", "rollback"]),
-            Change::Restart if self.is_skep() => command.args(["service", "update", "--force", &self.service]),
-            Change::Restart => command.args(["service", "update", "--force", "--detach", &self.service]),
+    /// Waits until each router answers, and each replica has answered. `/page` is the name of the container.
+    fn await_replicas(&self, site: &Site) -> Result<()> {
+        let mut containers = BTreeSet::new();
+        retry(READY_TIMEOUT, POLL_INTERVAL, "answers of all replicas", || {
+            for number in 0..self.scenario.replicas * site.routers.len() {
+                containers.insert(site.client(number).without_cookies().expect(200, "GET", "/page")?);
+            }
+            ensure!(containers.len() >= self.scenario.replicas, "only {containers:?} answer");
+            Ok(())
+        })
+    }
+
+    fn with_clients<T>(&self, site: &Site, work: impl FnOnce() -> T) -> Result<(T, Requests)> {
+        match self.scenario.clients {
+            Clients::Http(traffic) => load::during(site, traffic, self.scenario.attack, work),
+            Clients::Chromium => browser::during(site, work),
+        }
+    }
+
+    fn release(&self, version: usize, measurement: &mut Measurement) -> Result<()> {
+        let begun = Instant::now();
+        let output = self.execute(self.release_command(version)?)?;
+        let result = self.result(&output, version)?;
+        measurement.events.push((result, begun.elapsed().as_secs_f64()));
+        measurement.routes_compared.extend(output.routes_compared());
+        if self.is_skep() {
+            measurement.events.extend(output.cause_event(self.scenario.cause));
+        }
+        if let Some(status) = output.status.filter(|_| self.is_skep() && self.uses_docker_client()) {
+            measurement.remarks.push(format!("`docker` exited with {status}"));
+        }
+
+        let end = Duration::from_secs(self.scenario.observed_seconds).max(begun.elapsed() + AFTER_RESULT);
+        if result == Event::Deployed && self.is_skep() {
+            return self.observe(version, begun, end, measurement);
+        }
+        thread::sleep(end.saturating_sub(begun.elapsed()));
+        Ok(())
+    }
+
+    /// Only Skep's client tells the result by its exit status.
+    fn result(&self, output: &Output, version: usize) -> Result<Event> {
+        Ok(match output.status {
+            _ if self.uses_docker_client() => self.await_update(version)?,
+            Some(0) => Event::Deployed,
+            Some(2) => Event::RolledBack,
+            _ => Event::Failed,
+        })
+    }
+
+    /// Records what Skep does about a version that it has deployed, until `end` after `begun`.
+    fn observe(&self, version: usize, begun: Instant, end: Duration, measurement: &mut Measurement) -> Result<()> {
+        let mut seen = BTreeSet::new();
+        while begun.elapsed() < end {
+            let new = self.late_events(version)?.into_iter().filter(|event| seen.insert(*event));
+            measurement.events.extend(new.map(|event| (event, begun.elapsed().as_secs_f64())));
+            thread::sleep(POLL_INTERVAL);
+        }
+        if self.scenario.failing_route.is_some() && !seen.contains(&Event::RouteShown) {
+            measurement.events.push((Event::RouteMissing, end.as_secs_f64()));
+        }
+        Ok(())
+    }
+
+    /// Deploys the refused maintenance page with the flag. Its 503 is intended, so these requests are not counted.
+    fn overrule(&self, site: &Site, measurement: &mut Measurement) -> Result<()> {
+        let mut command = self.deploy_command(self.scenario.releases)?;
+        command.arg("--no-verify");
+        let deploy = || {
+            let begun = Instant::now();
+            self.execute(command).map(|output| (output, begun.elapsed()))
         };
+        let (output, elapsed) = self.with_clients(site, deploy)?.0?;
+        ensure!(output.status == Some(0), "the deployment with --no-verify failed");
+        retry(READY_TIMEOUT, POLL_INTERVAL, "the maintenance page at each router", || {
+            for number in 0..site.routers.len() {
+                let page = site.client(number).expect(503, "GET", "/")?;
+                ensure!(page.contains("maintenance"), "the page is {page:?}");
+            }
+            Ok(())
+        })?;
+        measurement.events.push((Event::DeployedWithFlag, elapsed.as_secs_f64()));
+        Ok(())
+    }
+
+    fn client(&self) -> Command {
+        match self.uses_docker_client() {
+            true => self.contestant.docker_client("n1", WAIT_TIMEOUT),
+            false => self.contestant.client("n1", WAIT_TIMEOUT),
+        }
+    }
+
+    /// Writes the stack file of a version, and returns the command that deploys it.
+    fn deploy_command(&self, version: usize) -> Result<Command> {
+        fs::write(&self.file, compose::file(self.scenario, self.contestant.engine, &self.name, version).to_string())?;
+        let mut command = self.client();
+        command.args(["stack", "deploy", "--resolve-image=never", "--compose-file"]).arg(self.file.path());
+        command.arg(&self.name);
+        Ok(command)
+    }
+
+    fn update_command(&self, flags: &[&str]) -> Command {
+        let mut command = self.client();
+        command.args(["service", "update"]).args(flags).arg(&self.service);
+        command
+    }
+
+    fn release_command(&self, version: usize) -> Result<Command> {
+        Ok(match self.scenario.change {
+            Change::Deploy | Change::DeployAndOverrule | Change::DockerStackDeploy => self.deploy_command(version)?,
+            Change::DeployWithLateRollback => {
+                let mut command = self.deploy_command(version)?;
+                command.args(["--on-late-failure", "rollback"]);
+                command
+            }
+            Change::Restart if self.is_skep() => self.update_command(&["--force"]),
+            Change::Restart => self.update_command(&["--force", "--detach"]),
+            Change::DockerServiceUpdate => {
+                let (mode, version) = (format!("MODE={}", self.scenario.mode), format!("VERSION={version}"));
+                self.update_command(&["--quiet", "--env-add", &mode, "--env-add", &version])
+            }
+        })
+    }
+
+    /// Runs a command to its end, and prints its output with times, which explain a slow or failed release.
+    fn execute(&self, mut command: Command) -> Result<Output> {
         let (begun, (reader, writer)) = (Instant::now(), std::io::pipe()?);
         let mut child = command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
         // It holds the writing ends of the pipe.
         drop(command);
         let lines = BufReader::new(reader).lines().map_while(Result::ok);
         let lines: Vec<(f64, String)> = lines.map(|line| (begun.elapsed().as_secs_f64(), line)).collect();
-        events.extend(lines.iter().find(|(_, line)| line.contains(CAUSE)).map(|(at, _)| (Event::CauseShown, *at)));
         let status = child.wait()?;
-        if !status.success() {
-            let output: Vec<String> = lines.iter().map(|(at, line)| format!("{at:6.1} s  {line}")).collect();
-            eprintln!("{}, version {version}: {status}\n{}", self.name, output.join("\n"));
-        }
-        Ok(status.code())
+        let timeline: Vec<String> = lines.iter().map(|(at, line)| format!("{at:6.1} s  {line}")).collect();
+        eprintln!("{}: {status}\n{}", self.name, timeline.join("\n"));
+        Ok(Output { status: status.code(), lines })
     }
 
     fn inspect(&self) -> Result<Value> {
@@ -158,8 +263,8 @@ impl Stack<'_> {
         Ok(self.scenario.change != Change::Restart && !variables.contains(&json!(format!("VERSION={version}"))))
     }
 
-    /// The result of the first update of Docker's service.
-    fn await_swarm(&self, version: usize) -> Result<Event> {
+    /// The result of the first update of the service.
+    fn await_update(&self, version: usize) -> Result<Event> {
         retry(WAIT_TIMEOUT, POLL_INTERVAL, "the end of the update", || {
             match self.inspect()?["UpdateStatus"]["State"].as_str() {
                 // Docker also reports some rollbacks as "completed".
@@ -173,57 +278,40 @@ impl Stack<'_> {
 
     /// What Skep has done so far about a version that it has deployed.
     fn late_events(&self, version: usize) -> Result<Vec<Event>> {
-        let conditions = findings(&self.contestant.lab, "n1")?;
-        let objects = [&self.name, &self.service];
-        let is_shown =
-            conditions.iter().any(|finding| finding.kind == "revision-failed" && objects.contains(&&finding.object));
-        let events = [(is_shown, Event::ConditionShown), (self.is_undone(version)?, Event::RolledBackLater)];
+        let mut conditions = findings(&self.contestant.lab, "n1")?;
+        conditions.retain(|finding| [&self.name, &self.service].contains(&&finding.object));
+        let events = [
+            (conditions.iter().any(|finding| finding.kind == "revision-failed"), Event::ConditionShown),
+            (conditions.iter().any(|finding| self.names_failing_route(finding)), Event::RouteShown),
+            (self.is_undone(version)?, Event::RolledBackLater),
+        ];
         Ok(events.into_iter().filter_map(|(has_happened, event)| has_happened.then_some(event)).collect())
     }
 
-    /// Version 0 is the first deployment.
-    fn compose_file(&self, version: usize) -> Value {
-        let Scenario { application, replicas, first_mode, mode, .. } = *self.scenario;
-        let (name, mode) = (&self.name, if version == 0 { first_mode } else { mode });
-        let mut file = json!({"version": "3.8"});
-        let mut web = json!({
-            "image": application,
-            "command": ["/releases/start", application],
-            "environment": {"MODE": mode, "VERSION": version.to_string()},
-            // With these signals, the servers finish their requests.
-            "stop_signal": if application == PHP { "SIGQUIT" } else { "SIGTERM" },
-            "deploy": {"replicas": replicas, "resources": {"limits": {"memory": "64M"}}},
-        });
-        if mode == "sqlite" {
-            web["volumes"] = json!(["data:/data"]);
-            file["volumes"] = json!({"data": {}});
+    fn names_failing_route(&self, finding: &Finding) -> bool {
+        // The first deployment is revision 1.
+        let revision = format!("revision {}", 1 + self.scenario.releases);
+        let names_route = self.scenario.failing_route.is_some_and(|route| finding.message.contains(route));
+        names_route && finding.message.contains(&revision)
+    }
+}
+
+impl Output {
+    /// When the last of these texts was printed, or that one is missing. `None` if there are none.
+    fn cause_event(&self, texts: &[&str]) -> Option<(Event, f64)> {
+        let printed_at = |text: &&str| self.lines.iter().find(|(_, line)| line.contains(text)).map(|(at, _)| *at);
+        match texts.iter().map(printed_at).collect::<Option<Vec<f64>>>() {
+            Some(times) => times.into_iter().reduce(f64::max).map(|at| (Event::CauseShown, at)),
+            None => Some((Event::CauseMissing, self.lines.last().map_or(0.0, |(at, _)| *at))),
         }
-        if mode == "database" {
-            let deploy = json!({"replicas": usize::from(version == 0)});
-            file["services"]["db"] =
-                json!({"image": application, "command": "httpd -f -p 5432", "init": true, "deploy": deploy});
-        }
-        if self.is_skep() {
-            web["deploy"]["labels"] = json!({
-                "skep.http": format!("{name}.test"),
-                "skep.http.port": "8000",
-                "skep.http.tls": "false",
-                "skep.http.h2c": (mode == "grpc").to_string(),
-            });
-        } else {
-            let order = if mode == "sqlite" { "stop-first" } else { "start-first" };
-            web["deploy"]["labels"] = json!([
-                format!("traefik.http.routers.{name}.rule=Host(`{name}.test`)"),
-                format!("traefik.http.services.{name}.loadbalancer.server.port=8000"),
-            ]);
-            web["deploy"]["update_config"] = json!({"order": order, "failure_action": "rollback"});
-            web["deploy"]["rollback_config"] = json!({"order": order});
-            // A virtual address needs IPVS, which not every kernel has. Traefik uses the addresses of tasks anyway.
-            web["deploy"]["endpoint_mode"] = json!("dnsrr");
-            web["networks"] = json!([PROXY_NETWORK]);
-            file["networks"][PROXY_NETWORK] = json!({"external": true});
-        }
-        file["services"]["web"] = web;
-        file
+    }
+
+    /// The highest number in a text such as "14 routes compared".
+    fn routes_compared(&self) -> Option<u32> {
+        let count = |line: &str| {
+            let (before, _) = line.split_once(" routes compared").or_else(|| line.split_once(" route compared"))?;
+            before.rsplit(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
+        };
+        self.lines.iter().filter_map(|(_, line)| count(line)).max()
     }
 }
