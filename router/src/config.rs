@@ -124,7 +124,7 @@ impl Site {
     }
 }
 
-/// The settings that decide which requests become samples, and in which form. After a change, the samples are invalid.
+/// The settings that decide which requests become samples, and in which form.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SampleRules {
     paths: Option<Vec<String>>,
@@ -134,6 +134,12 @@ pub(crate) struct SampleRules {
 }
 
 impl SampleRules {
+    pub(crate) fn accepts_samples_of(&self, former: &Self) -> bool {
+        let has_former_routes = former.routes.iter().all(|route| self.routes.contains(route));
+        has_former_routes
+            && (&self.paths, self.strip_prefix, self.h2c) == (&former.paths, former.strip_prefix, former.h2c)
+    }
+
     pub(crate) fn allows(&self, path: &str) -> bool {
         let is_below = |prefix: &String| {
             let rest = path.strip_prefix(prefix.as_str());

@@ -5,9 +5,9 @@
 //! | subject | reference | next state of the sample |
 //! |---|---|---|
 //! | 429 or 503, the first three times | | stays, and the comparison slows down: it may have hit a rate limit |
-//! | succeeds | | `Passed`, for good |
+//! | succeeds | | `Passed`, for good; after a failure, that takes three successes in a row |
 //! | fails | was not asked | `Suspect` |
-//! | fails | succeeds | `Suspect`; `Regressed` after three such rounds in a row |
+//! | fails | succeeds | `Suspect`; `Regressed` after three such rounds |
 //! | fails | fails | `Inconclusive`: it is tried a few more times, but nobody waits for that |
 
 use std::collections::BTreeMap;
@@ -28,14 +28,13 @@ const BATCH: usize = 4;
 /// How often a sample may hit a rate limit before its status counts, and the pause of the comparison each time.
 const MAX_THROTTLED_ROUNDS: u32 = 3;
 const THROTTLED_PAUSE: Duration = Duration::from_millis(700);
-/// The rounds that reproduce a failure.
+/// The rounds that reproduce a failure, and the successes in a row that end one.
 const REPRODUCTIONS: u32 = 3;
 const SUSPECT_INTERVAL: Duration = Duration::from_millis(300);
 /// A regression is replayed until it ends, because its cause may be a slow start.
 const REGRESSED_INTERVAL: Duration = Duration::from_secs(1);
-/// After so many rounds, nobody waits for the result any more, and [`IDLE_INTERVAL`] applies.
-const FREQUENT_ROUNDS: u32 = 150;
-const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// After so many rounds its replays end. A canary has failed by then, and an ejected task gets another chance.
+const MAX_REGRESSED_ROUNDS: u32 = 600;
 const INCONCLUSIVE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INCONCLUSIVE_ROUNDS: u32 = 5;
 
@@ -87,6 +86,8 @@ struct Check<R> {
     due: Option<Duration>,
     inconclusive_rounds: u32,
     throttled_rounds: u32,
+    /// Since its last failure.
+    successes: u32,
     /// The last statuses of subject and reference.
     statuses: [u16; 2],
 }
@@ -159,9 +160,15 @@ impl<R> Comparison<R> {
         let has_failed = match subject {
             Outcome::NoResponse | Outcome::Status(500..) => true,
             // A script with another hash is gone by design, and a redirect may lead to a login.
-            Outcome::Status(404) => check.sample.is_page || route.is_home_page(),
+            Outcome::Status(404) => check.sample.is_page || check.is_home_page(route),
             Outcome::Status(_) => false,
         };
+        check.successes = if has_failed { 0 } else { check.successes + 1 };
+        // A route that fails most of the time also succeeds now and then.
+        if !has_failed && check.is_failing() && check.successes < REPRODUCTIONS {
+            check.due = Some(now + SUSPECT_INTERVAL);
+            return;
+        }
         let may_be_rate_limit = self.exposure == Exposure::Live && subject == Outcome::Status(503);
         check.statuses = [subject.status(), reference.map_or(0, Outcome::status)];
         check.state = match reference {
@@ -173,6 +180,10 @@ impl<R> Comparison<R> {
         };
         check.inconclusive_rounds += u32::from(check.state == State::Inconclusive);
         check.due = check.interval().map(|interval| now + interval);
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.checks.clear();
     }
 
     /// The samples that the subject has answered with 2xx.
@@ -198,7 +209,7 @@ impl<R> Comparison<R> {
 
     fn regressed(&self) -> Option<(&Route, &Check<R>)> {
         let mut regressed = self.checks.iter().filter(|(_, check)| matches!(check.state, State::Regressed(_)));
-        let error = regressed.clone().find(|(route, check)| !check.is_missing() || route.is_home_page());
+        let error = regressed.clone().find(|(route, check)| !check.is_missing() || check.is_home_page(route));
         error.or_else(|| regressed.next().filter(|_| self.lacks_most_pages()))
     }
 
@@ -218,7 +229,16 @@ impl<R> Comparison<R> {
 impl<R> Check<R> {
     fn new(sample: Arc<Sample<R>>) -> Self {
         let (state, due) = (State::Untried, Some(Duration::ZERO));
-        Self { sample, state, due, inconclusive_rounds: 0, throttled_rounds: 0, statuses: [0; 2] }
+        Self { sample, state, due, inconclusive_rounds: 0, throttled_rounds: 0, successes: 0, statuses: [0; 2] }
+    }
+
+    fn is_failing(&self) -> bool {
+        matches!(self.state, State::Suspect(_) | State::Regressed(_))
+    }
+
+    /// With a query, a client could choose a page that the release has removed.
+    fn is_home_page(&self, route: &Route) -> bool {
+        route.is_home_page() && self.sample.is_plain
     }
 
     fn is_missing(&self) -> bool {
@@ -228,8 +248,7 @@ impl<R> Check<R> {
     fn interval(&self) -> Option<Duration> {
         match self.state {
             State::Untried | State::Suspect(_) => Some(SUSPECT_INTERVAL),
-            State::Regressed(..FREQUENT_ROUNDS) => Some(REGRESSED_INTERVAL),
-            State::Regressed(_) => Some(IDLE_INTERVAL),
+            State::Regressed(rounds) => (rounds < MAX_REGRESSED_ROUNDS).then_some(REGRESSED_INTERVAL),
             State::Inconclusive => {
                 (self.inconclusive_rounds < MAX_INCONCLUSIVE_ROUNDS).then_some(INCONCLUSIVE_INTERVAL)
             }

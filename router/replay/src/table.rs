@@ -18,6 +18,10 @@ pub const MAX_SAMPLE_LATENCY: Duration = Duration::from_secs(2);
 const SAMPLE_LIFETIME: Duration = Duration::from_mins(30);
 /// The age at which a newer request replaces a sample.
 const SAMPLE_REFRESH: Duration = Duration::from_secs(5);
+/// For so long, only another plain request replaces a plain sample.
+const PLAIN_SAMPLE_PREFERENCE: Duration = Duration::from_mins(5);
+/// The failures of two clients within this time confirm each other.
+const CONFIRMATION_WINDOW: Duration = Duration::from_mins(1);
 /// The most failing routes in the report about a service.
 const MAX_FAILING: usize = 3;
 
@@ -30,6 +34,8 @@ pub struct Sample<R> {
     pub client: IpAddr,
     /// Whether the response was HTML.
     pub is_page: bool,
+    /// Whether it has no query and no credentials, so that its response is not that of one client.
+    pub is_plain: bool,
     /// The time until the head of the response.
     pub latency: Duration,
 }
@@ -45,6 +51,8 @@ struct Entry<R> {
     /// With the time at which it was taken.
     sample: Option<(Arc<Sample<R>>, Duration)>,
     failures: Option<Failures>,
+    /// The last two clients that have got an error, each with the time, the later one first.
+    failed_clients: [Option<(IpAddr, Duration)>; 2],
 }
 
 /// The requests since the last success.
@@ -74,8 +82,12 @@ impl<R> RouteTable<R> {
         let entry = self.entry(route, client);
         (entry.succeeded_at, entry.failures) = (Some(now), None);
         entry.successes = entry.successes.saturating_add(1);
-        let is_fresh = entry.sample.as_ref().is_some_and(|(_, taken_at)| now < *taken_at + SAMPLE_REFRESH);
-        if !is_fresh && let Some(sample) = sample().filter(|sample| sample.latency <= MAX_SAMPLE_LATENCY) {
+        let age = entry.sample.as_ref().map_or(Duration::MAX, |(_, taken_at)| now.saturating_sub(*taken_at));
+        let has_plain = age < PLAIN_SAMPLE_PREFERENCE && entry.sample.as_ref().is_some_and(|(known, _)| known.is_plain);
+        let is_usable = |sample: &Sample<R>| sample.latency <= MAX_SAMPLE_LATENCY && (sample.is_plain || !has_plain);
+        if age >= SAMPLE_REFRESH
+            && let Some(sample) = sample().filter(is_usable)
+        {
             entry.sample = Some((Arc::new(sample), now));
         }
     }
@@ -96,17 +108,33 @@ impl<R> RouteTable<R> {
             first_at: now,
             last_at: now,
         };
-        let failures = self.entry(route.clone(), client).failures.get_or_insert(first);
+        let entry = self.entry(route.clone(), client);
+        let other = entry.failed_clients.into_iter().flatten().find(|(other, _)| *other != client);
+        entry.failed_clients = [Some((client, now)), other];
+        let failures = entry.failures.get_or_insert(first);
         failures.count = RequestFault::ENOUGH_FAILURES.min(failures.count + 1);
         failures.has_several_clients |= client != failures.first_client;
         failures.last_at = now;
+    }
+
+    /// Whether two clients have got errors for a route lately.
+    pub(crate) fn fails_for_several_clients(&self, route: &Route, now: Duration) -> bool {
+        let earlier = self.0.get(route).and_then(|entry| entry.failed_clients[1]);
+        earlier.is_some_and(|(_, at)| now < at + CONFIRMATION_WINDOW)
     }
 
     fn entry(&mut self, route: Route, owner: IpAddr) -> &mut Entry<R> {
         if self.0.len() >= MAX_ROUTES && !self.0.contains_key(&route) {
             self.evict();
         }
-        self.0.entry(route).or_insert(Entry { owner, succeeded_at: None, successes: 0, sample: None, failures: None })
+        self.0.entry(route).or_insert(Entry {
+            owner,
+            succeeded_at: None,
+            successes: 0,
+            sample: None,
+            failures: None,
+            failed_clients: [None; 2],
+        })
     }
 
     /// A scanner only displaces its own routes.

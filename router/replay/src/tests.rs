@@ -32,7 +32,8 @@ impl Router {
 
     fn visit(&mut self, number: u8, path: &str) {
         let (client, is_page) = (client(number), !path.contains('.'));
-        let sample = || Some(Sample { request: path.to_owned(), client, is_page, latency: Duration::ZERO });
+        let is_plain = !path.contains("my-");
+        let sample = || Some(Sample { request: path.to_owned(), client, is_page, is_plain, latency: Duration::ZERO });
         self.verifier.record_success(Route::new("GET", path), client, sample, self.now);
     }
 
@@ -157,6 +158,40 @@ fn a_stack_check_blames_only_what_worked_just_before_the_deployment() {
 }
 
 #[test]
+fn a_request_with_credentials_counts_against_the_same_version_only_if_two_clients_fail() {
+    for clients in [1, 2] {
+        let (mut router, route) = (Router::after(&["/my-cart"]), Route::new("GET", "/my-cart"));
+        router.configure(&["a", "b"], Some(CheckPhase::Baseline));
+        router.run(1, &mut |_, _| 200);
+        (1..=clients)
+            .for_each(|number| router.verifier.record_failure(&route, client(number), outcome(500), router.now));
+        router.configure(&["a", "b"], Some(CheckPhase::Verify));
+        assert_eq!(router.run(3, &mut |_, _| 500).is_some(), clients == 2);
+        assert_eq!(router.verifier.suspect("a", &route, router.now), clients == 2);
+    }
+}
+
+#[test]
+fn a_route_that_fails_most_of_the_time_stays_a_regression() {
+    let (mut router, mut requests) = (Router::after(&["/cart"]), 0);
+    router.configure(&["old", "new"], None);
+    let mut application = |task: &str, _: &str| {
+        requests += u32::from(task == "new");
+        if task == "new" && requests % 4 != 0 { 500 } else { 200 }
+    };
+    assert!(router.run(3, &mut application).is_some() && router.run(10, &mut application).is_some());
+}
+
+#[test]
+fn two_broken_tasks_do_not_excuse_each_other() {
+    let mut router = Router::after(&["/"]);
+    router.configure(&["a", "b", "c"], None);
+    router.verifier.suspect("a", &Route::new("GET", "/"), router.now);
+    router.run(4, &mut |task, _| if task == "c" { 200 } else { 500 });
+    assert!(router.verifier.is_ejected("a"));
+}
+
+#[test]
 fn a_task_is_ejected_only_while_it_fails_what_another_one_answers() {
     let (mut router, home) = (Router::after(&["/"]), Route::new("GET", "/"));
     router.configure(&["a", "b"], None);
@@ -164,11 +199,11 @@ fn a_task_is_ejected_only_while_it_fails_what_another_one_answers() {
         [(200, 200, false), (500, 500, false), (503, 200, false), (0, 200, true)]
     {
         assert!(router.verifier.suspect("a", &home, router.now));
-        router.run(4, &mut |task, _| if task == "a" { status_at_a } else { status_at_b });
+        router.run(9, &mut |task, _| if task == "a" { status_at_a } else { status_at_b });
         assert_eq!(router.verifier.is_ejected("a"), is_ejected, "{status_at_a}, {status_at_b}");
     }
     assert!(!router.verifier.suspect("b", &home, router.now), "the last task is never ejected");
-    router.run(2, &mut |_, _| 200);
+    router.run(3, &mut |_, _| 200);
     assert!(!router.verifier.is_ejected("a") && !router.verifier.has_work());
 }
 

@@ -109,7 +109,7 @@ impl<R> Verifier<R> {
         let has_reference = !self.references().is_empty();
         self.comparisons.retain(|subject, comparison| match subject {
             Subject::Canary(_) | Subject::Service(_) => true,
-            Subject::Task(_) => has_reference && (comparison.is_running() || comparison.regression().is_some()),
+            Subject::Task(_) => has_reference && comparison.has_replays_left(),
         });
         for (subject, comparison) in &mut self.comparisons {
             if has_reference && matches!(subject, Subject::Canary(_)) {
@@ -121,6 +121,7 @@ impl<R> Verifier<R> {
     /// Drops the samples, because requests now reach the tasks in another form.
     pub fn forget_samples(&mut self) {
         self.routes.forget_samples();
+        self.comparisons.values_mut().for_each(Comparison::clear);
     }
 
     /// Drops old samples and failures. Call it every few seconds.
@@ -149,9 +150,12 @@ impl<R> Verifier<R> {
     /// whether that comparison begins.
     pub fn suspect(&mut self, task: &str, route: &Route, now: Duration) -> bool {
         let Some(sample) = self.routes.sample(route) else { return false };
+        if !self.speaks_for_all(route, sample, now) {
+            return false;
+        }
         let subject = Subject::Task(task.to_owned());
         let is_examined = |(subject, comparison): &(&Subject, &Comparison<R>)| {
-            matches!(subject, Subject::Task(_)) && comparison.is_running()
+            matches!(subject, Subject::Task(_)) && comparison.regression().is_none()
         };
         let begins = self.tasks.get(task) == Some(&Role::Regular)
             && self.suspected_at.get(task).is_none_or(|at| now >= *at + SUSPICION_PAUSE)
@@ -165,6 +169,12 @@ impl<R> Verifier<R> {
             self.suspected_at.insert(task.to_owned(), now);
         }
         begins
+    }
+
+    /// A client can make its own request fail later or at another task, for example by what it puts into its cart. So
+    /// where the same version is the reference, such a sample counts only if the route fails for others too.
+    fn speaks_for_all(&self, route: &Route, sample: &Sample<R>, now: Duration) -> bool {
+        sample.is_plain || self.routes.fails_for_several_clients(route, now)
     }
 
     /// Whether a regular task fails a request that another one answers, so that it should get no requests of clients.
@@ -219,9 +229,12 @@ impl<R> Verifier<R> {
     pub fn record_replay(&mut self, replay: &Replay<R>, outcome: Outcome, reference: Option<Outcome>, now: Duration) {
         let reference = match replay.subject {
             Subject::Canary(_) | Subject::Task(_) => reference,
-            // It is its own reference, so a failure is inconclusive.
-            Subject::Service(StackCheck { phase: CheckPhase::Baseline, .. }) => Some(outcome),
-            Subject::Service(StackCheck { phase: CheckPhase::Verify, .. }) => Some(Outcome::Status(200)),
+            Subject::Service(check) => {
+                let counts =
+                    check.phase == CheckPhase::Verify && self.speaks_for_all(&replay.route, &replay.sample, now);
+                // The reference is the success in the baseline. Without one, a failure is inconclusive.
+                Some(if counts { Outcome::Status(200) } else { outcome })
+            }
         };
         if let Some(comparison) = self.comparisons.get_mut(&replay.subject) {
             comparison.record(&replay.route, outcome, reference, now);

@@ -217,8 +217,8 @@ impl ClientConnection {
         if passage.upgrade.is_some() && !self.framing(|framing| framing.ends_with(open.number)) {
             return Err(Rejection::Upgrade);
         }
-        // What the router refuses is no load of the service, and must not scale it.
-        open.service = Some(service);
+        // Clients without the password must not be able to scale the service.
+        open.service = (!is_anonymous_preflight).then_some(service);
         let preferred = sticky.then(|| headers::cookie(&head.headers, &balancer.cookie)).flatten().map(Vec::from);
         let client = Client::new(from.client, &head.headers);
         let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), client };

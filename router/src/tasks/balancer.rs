@@ -71,9 +71,10 @@ pub(crate) struct Choice<'a> {
 enum Rank {
     Regular,
     Retiring,
-    Canary,
     Ejected,
     Avoided,
+    /// Even an avoided task is tried first: a client that reached the canary would have to switch back.
+    Canary,
     LastResort,
 }
 
@@ -81,9 +82,9 @@ impl Member {
     fn rank(&self) -> Rank {
         match self.traffic_state {
             TrafficState::LastResort => Rank::LastResort,
+            TrafficState::Canary => Rank::Canary,
             _ if self.task.is_avoided() => Rank::Avoided,
             TrafficState::Retiring => Rank::Retiring,
-            TrafficState::Canary => Rank::Canary,
             TrafficState::Regular if self.task.is_ejected() => Rank::Ejected,
             TrafficState::Regular => Rank::Regular,
         }
@@ -95,6 +96,10 @@ impl Member {
 
     fn is_usable(&self) -> bool {
         self.traffic_state != TrafficState::LastResort
+    }
+
+    fn is_likely_to_answer(&self) -> bool {
+        self.is_usable() && !self.task.is_avoided()
     }
 
     fn role(&self) -> Option<Role> {
@@ -158,9 +163,9 @@ impl Balancer {
 
     fn configure_verifier(&self, site: &Site, roles: BTreeMap<String, Role>) {
         let rules = site.sample_rules();
-        let has_other_rules = std::mem::replace(&mut *self.sample_rules.lock(), rules.clone()) != rules;
+        let former_rules = std::mem::replace(&mut *self.sample_rules.lock(), rules.clone());
         let mut verifier = self.observer.verifier();
-        if has_other_rules {
+        if !rules.accepts_samples_of(&former_rules) {
             verifier.forget_samples();
         }
         verifier.configure(roles, site.stack_check);
@@ -181,7 +186,7 @@ impl Balancer {
 
     /// Chooses a task that is not in `failed`. If there is none, the request should be queued.
     pub(super) fn lease(&self, choice: Choice<'_>, failed: &[SocketAddr]) -> Option<Lease> {
-        self.choose(choice, failed, Rank::Avoided)
+        self.choose(choice, failed, Rank::Canary)
     }
 
     /// Chooses among the best tasks: the preferred one, or else the next in turn that has the client's version.
@@ -229,9 +234,9 @@ impl Balancer {
             let _share = self.queue_quota.take_for(Some(std::ptr::from_ref(self).addr()))?;
             let _turn = self.queue.lock().await;
             while self.queue_seconds.load(Relaxed) > 0 {
-                if self.members.read().iter().any(|member| member.rank() <= Rank::Ejected) {
+                if self.members.read().iter().any(Member::is_likely_to_answer) {
                     sleep(RELEASE_INTERVAL).await;
-                    if let Some(lease) = self.choose(choice, &[], Rank::Ejected) {
+                    if let Some(lease) = self.lease(choice, &self.avoided_addresses()) {
                         return Some(lease);
                     }
                 }
@@ -241,6 +246,11 @@ impl Balancer {
         };
         let queued = if left.is_zero() { None } else { timeout(left, wait).await.ok().flatten() };
         queued.or_else(|| self.choose(choice, failed, Rank::LastResort))
+    }
+
+    fn avoided_addresses(&self) -> Vec<SocketAddr> {
+        let members = self.members.read();
+        members.iter().filter(|member| member.task.is_avoided()).map(|member| member.task.address).collect()
     }
 
     /// Records that a task has answered.
@@ -258,7 +268,7 @@ impl Balancer {
     /// Whether a task other than `current` is likely to answer.
     pub(super) fn has_alternative(&self, current: &ReadyTask, failed: &[SocketAddr]) -> bool {
         let is_other = |task: &ReadyTask| task.address != current.address && !failed.contains(&task.address);
-        self.members.read().iter().any(|member| is_other(&member.task) && member.rank() < Rank::Avoided)
+        self.members.read().iter().any(|member| is_other(&member.task) && member.is_likely_to_answer())
     }
 
     pub(super) fn task(&self, id: &str) -> Option<Arc<ReadyTask>> {

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use http::header::{
-    COOKIE, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE, SET_COOKIE,
+    AUTHORIZATION, COOKIE, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE, SET_COOKIE,
 };
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
@@ -131,7 +131,9 @@ pub(super) fn sample<B>(
     unshare(&mut head.headers);
     head.uri = target.parse().ok()?;
     let is_page = is_html(response.headers());
-    Some(Sample { request: head, client: client.address, is_page, latency })
+    let has_credentials = head.headers.contains_key(COOKIE) || head.headers.contains_key(AUTHORIZATION);
+    let is_plain = !has_credentials && head.uri.query().is_none();
+    Some(Sample { request: head, client: client.address, is_page, is_plain, latency })
 }
 
 pub(super) fn is_html(response: &HeaderMap) -> bool {

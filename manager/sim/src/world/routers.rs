@@ -159,7 +159,7 @@ impl Routers {
             verifier.suspect(&process.task().id, &route, time);
         }
         if !working.is_empty() {
-            let sample = Sample { request: (), client: CLIENT, is_page: true, latency: Duration::ZERO };
+            let sample = Sample { request: (), client: CLIENT, is_page: true, is_plain: true, latency: Duration::ZERO };
             verifier.record_success(route, CLIENT, || Some(sample), time);
         }
         verifier.expire(time);
