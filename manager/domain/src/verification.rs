@@ -20,7 +20,7 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::defaults;
-use crate::facts::{Comparison, has_memory_kill};
+use crate::facts::{ReplayResults, has_memory_kill};
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_lost, is_silent, node_state};
 use crate::rollout::{self, Rollout};
 use crate::round::draft::Draft;
@@ -106,11 +106,11 @@ fn monitoring_period(state: &State, service: &Service, task: &Task) -> Duration 
 }
 
 /// What the routers report about a canary. Empty for other tasks, and if the user has overruled it.
-pub fn comparison<'a>(state: &'a State, service: &Service, task: &Task) -> Comparison<'a> {
+pub fn comparison<'a>(state: &'a State, service: &Service, task: &Task) -> ReplayResults<'a> {
     if traffic_state(task) != TrafficState::Canary || service.skips_verification {
-        return Comparison::default();
+        return ReplayResults::default();
     }
-    Comparison::of(state, |report| report.task_id == task.id)
+    ReplayResults::of(state, |report| report.task_id == task.id)
 }
 
 /// Only the node can tell that its probes still fail. Regressions and kills for memory need no confirmation.

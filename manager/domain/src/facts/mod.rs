@@ -15,7 +15,7 @@ use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{Action, Node, NodeFacts, NodeFault};
 use skep_state::State;
 
-pub use requests::{Comparison, FailedRoute, failed_routes, replay_reports};
+pub use requests::{FailedRoute, ReplayResults, failed_routes, replay_reports};
 pub use taint::{Taint, taint, taint_of};
 pub use taint::{has_failed_disk, is_stuck, prevents_starts};
 pub use tasks::has_memory_kill;

@@ -11,7 +11,7 @@ use skep_state::State;
 
 /// What all routers together report about one comparison.
 #[derive(Debug, Clone, Default)]
-pub struct Comparison<'a> {
+pub struct ReplayResults<'a> {
     /// The number of routers that report it.
     pub routers: usize,
     /// The most routes that one of them has compared successfully.
@@ -22,7 +22,7 @@ pub struct Comparison<'a> {
     pub regressions: Vec<(&'a NodeId, &'a Regression)>,
 }
 
-impl<'a> Comparison<'a> {
+impl<'a> ReplayResults<'a> {
     /// Adds up the reports that `is_about_it` selects. Cost: it reads the facts of all nodes.
     pub fn of(state: &'a State, is_about_it: impl Fn(&ReplayReport) -> bool) -> Self {
         let mut sum = Self::default();

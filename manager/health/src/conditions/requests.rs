@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_domain::allocate::is_mesh;
-use skep_domain::facts::{Comparison, FailedRoute, failed_routes, replay_reports};
+use skep_domain::facts::{FailedRoute, ReplayResults, failed_routes, replay_reports};
 use skep_domain::nodes::{host_reachable, node_state};
 use skep_domain::routing::runs_router;
 use skep_domain::services::{listed_services, stack_of};
@@ -37,7 +37,7 @@ pub(super) fn derive(state: &State, nodes: &NodeCauses, findings: &mut Findings)
     }
     let regressed = replay_reports(state).filter(|(_, report)| report.regression.is_some());
     for task in regressed.map(|(_, report)| TaskId::new(&report.task_id)).collect::<BTreeSet<_>>() {
-        let comparison = Comparison::of(state, |report| report.task_id == task.as_str());
+        let comparison = ReplayResults::of(state, |report| report.task_id == task.as_str());
         let Some(found) = ejected(state, task, &comparison) else { continue };
         let unanswered = comparison.regressions.iter().filter(|(_, regression)| regression.status == 0);
         add_with_cause(findings, found, nodes, unanswered.map(|(node, _)| *node));
@@ -105,7 +105,7 @@ fn revision_that_broke(state: &State, service: &Service, route: &FailedRoute<'_>
 }
 
 /// `None`: the task gets no requests any more, or is a canary, which its rollout reports.
-fn ejected(state: &State, task: &TaskId, comparison: &Comparison<'_>) -> Option<Finding> {
+fn ejected(state: &State, task: &TaskId, comparison: &ReplayResults<'_>) -> Option<Finding> {
     let task =
         state.task(task).filter(|task| is_available(state, task) && traffic_state(task) == TrafficState::Regular)?;
     let (service, (_, regression)) = (serving(state, task.service_id())?, comparison.regressions.first()?);

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use skep_common::phrases::NO_VERIFY_HINT;
-use skep_domain::facts::Comparison;
+use skep_domain::facts::ReplayResults;
 use skep_domain::routing::{self, stack_check};
 use skep_domain::services;
 use skep_domain::verification::{START_TIMEOUT, is_available};
@@ -21,9 +21,9 @@ use super::failure::DeploymentFailure;
 /// How long a deployment waits for a router that reports nothing. It may be broken, or have an earlier version.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it waits for replays that still run.
-const REPLAY_TIMEOUT: Duration = Duration::from_secs(30);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request may return an error. A service without a health check can be verified while it still starts.
-const ERRORS_TIMEOUT: Duration = Duration::from_secs(30);
+const REGRESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state of a check.
 pub(super) enum RouteCheck {
@@ -51,11 +51,11 @@ pub(super) fn of(
         let comparison = comparison(state, service, check);
         if let Some(regression) = regression(state, service, &comparison) {
             let is_starting = regression.failed_check() == FailedCheck::Unresponsive;
-            let limit = if is_starting { timeout.unwrap_or(START_TIMEOUT) } else { ERRORS_TIMEOUT };
+            let limit = if is_starting { timeout.unwrap_or(START_TIMEOUT) } else { REGRESSION_TIMEOUT };
             return RouteCheck::Regressed { cause: describe(service, regression), until: since + limit };
         }
         let is_incomplete = comparison.routers < routing::routers(state).count();
-        let limit = if comparison.is_running { Some(REPLAY_TIMEOUT) } else { is_incomplete.then_some(REPORT_TIMEOUT) };
+        let limit = if comparison.is_running { Some(CHECK_TIMEOUT) } else { is_incomplete.then_some(REPORT_TIMEOUT) };
         if let Some(until) = limit.map(|limit| since + limit).filter(|until| now < *until) {
             result = RouteCheck::Pending(until);
         }
@@ -70,11 +70,15 @@ pub(super) fn checked_services<'a>(state: &'a State, stack: &'a str) -> impl Ite
     own.filter(|service| stack_check::of_service(state, service).is_some())
 }
 
-pub(super) fn comparison<'a>(state: &'a State, service: &Service, check: StackCheck) -> Comparison<'a> {
-    Comparison::of(state, |report| report.service_id == service.id && report.stack_check == Some(check))
+pub(super) fn comparison<'a>(state: &'a State, service: &Service, check: StackCheck) -> ReplayResults<'a> {
+    ReplayResults::of(state, |report| report.service_id == service.id && report.stack_check == Some(check))
 }
 
-pub(super) fn regression<'a>(state: &State, service: &Service, comparison: &Comparison<'a>) -> Option<&'a Regression> {
+pub(super) fn regression<'a>(
+    state: &State,
+    service: &Service,
+    comparison: &ReplayResults<'a>,
+) -> Option<&'a Regression> {
     let runs_task = |node: &NodeId| {
         state.tasks_of_service(service.id()).any(|task| task.is_ready() && task.node_id() == Some(node))
     };
