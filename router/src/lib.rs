@@ -16,8 +16,8 @@
 //!    have it (`worker/src/router/mod.rs`); stops of tasks, orders and deployments wait for that.
 //! 4. The router accepts on the node's ports, and connects from the namespace of the ingress balancer, to routed tasks
 //!    only (`netdrv/plan/src/build/router.rs`).
-//! 5. It queues requests while a service has no task (`router/src/tasks/balancer.rs`). Failing routes and the results of
-//!    replays (`router/replay/src/lib.rs`) become facts of its node.
+//! 5. It queues requests while a service has no task (`router/src/tasks/balancer.rs`). Failing routes and the results
+//!    of replays (`router/replay/src/lib.rs`) become facts of its node.
 //! 6. `manager/domain/src/routing/report.rs` tells lists, conditions and deployments whether a route is healthy.
 
 #![forbid(unsafe_code)]

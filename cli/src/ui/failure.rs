@@ -98,7 +98,8 @@ async fn read_log(client: &Client, task: &Task, options: &LogOptions) -> String 
 }
 
 /// The output of one request, in a log with timestamps. A task that fails a check gets only that request,
-/// again and again. So its output is the longest burst of lines that occurs several times, unlike a start or a shutdown.
+/// again and again. So its output is the longest burst of lines that occurs several times, unlike a start or a
+/// shutdown.
 fn repeated_output(log: &str) -> Option<String> {
     let (mut bursts, mut previous): (Vec<Vec<&str>>, Option<Timestamp>) = (Vec::new(), None);
     for (time, text) in log.lines().filter_map(|line| line.split_once(' ')) {

@@ -32,7 +32,8 @@ pub const IMAGE_TIMEOUT: Duration = Duration::from_mins(30);
 pub const START_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long a task may answer with errors where its predecessor does not. Other services may still be updated.
 const ERRORS_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long after the monitoring period the replays of routers may delay a verification. A node could claim them for ever.
+/// How long after the monitoring period the replays of routers may delay a verification. A node could claim them for
+/// ever.
 const REPLAY_TIMEOUT: Duration = Duration::from_mins(1);
 /// The monitoring period of the tasks that follow a verified canary, unless the user has chosen one.
 const AFTER_CANARY_MONITOR: Duration = Duration::from_secs(2);

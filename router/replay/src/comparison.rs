@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::report::Regression;
-use crate::route::Route;
+use crate::route::HttpRoute;
 use crate::table::{MAX_ROUTES, Sample};
 
 /// The most samples of a comparison. New routes can appear for as long as it lasts.
@@ -28,6 +28,8 @@ const BATCH: usize = 4;
 /// How often a sample may hit a rate limit before its status counts, and the pause of the comparison each time.
 const MAX_THROTTLED_ROUNDS: u32 = 3;
 const THROTTLED_PAUSE: Duration = Duration::from_millis(700);
+/// After so many pauses nobody waits for further samples. A scanner at its rate limit must not hold up a release.
+const MAX_AWAITED_PAUSES: u32 = 8;
 /// The rounds that reproduce a failure, and the successes in a row that end one.
 const REPRODUCTIONS: u32 = 3;
 const SUSPECT_INTERVAL: Duration = Duration::from_millis(300);
@@ -40,14 +42,14 @@ const MAX_INCONCLUSIVE_ROUNDS: u32 = 5;
 
 /// How a request has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum HttpOutcome {
     /// With a response that has this status.
     Status(u16),
     /// With a reset or a timeout.
     NoResponse,
 }
 
-impl Outcome {
+impl HttpOutcome {
     /// The status; 0: there was no response.
     pub fn status(self) -> u16 {
         match self {
@@ -70,7 +72,7 @@ pub(crate) enum Exposure {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum CheckState {
     Untried,
     /// The rounds in a row in which only the subject has failed.
     Suspect(u32),
@@ -81,7 +83,9 @@ enum State {
 
 struct Check<R> {
     sample: Arc<Sample<R>>,
-    state: State,
+    /// Its position in the order of importance.
+    rank: usize,
+    state: CheckState,
     /// The time of the next replay; `None`: there is none.
     due: Option<Duration>,
     inconclusive_rounds: u32,
@@ -94,7 +98,7 @@ struct Check<R> {
 
 /// A replay that a comparison asks for.
 pub(crate) struct DueReplay<'a, R> {
-    pub(crate) route: &'a Route,
+    pub(crate) route: &'a HttpRoute,
     pub(crate) sample: &'a Arc<Sample<R>>,
     /// `None`: only the subject gets it. Otherwise the number of references that have failed it before.
     pub(crate) reference: Option<usize>,
@@ -102,7 +106,7 @@ pub(crate) struct DueReplay<'a, R> {
 
 pub(crate) struct Comparison<R> {
     exposure: Exposure,
-    checks: BTreeMap<Route, Check<R>>,
+    checks: BTreeMap<HttpRoute, Check<R>>,
     /// The end of the last pause for a rate limit. `None`: there was none.
     throttled_until: Option<Duration>,
 }
@@ -113,13 +117,13 @@ impl<R> Comparison<R> {
     }
 
     /// Adds the samples of routes that it does not have yet. The most important come first in `samples`.
-    pub(crate) fn add<'a>(&mut self, samples: impl IntoIterator<Item = (&'a Route, &'a Arc<Sample<R>>)>)
+    pub(crate) fn add<'a>(&mut self, samples: impl IntoIterator<Item = (&'a HttpRoute, &'a Arc<Sample<R>>)>)
     where
         R: 'a,
     {
         for (route, sample) in samples {
             if !self.checks.contains_key(route) && self.has_room_for(sample.client) {
-                self.checks.insert(route.clone(), Check::new(Arc::clone(sample)));
+                self.checks.insert(route.clone(), Check::new(Arc::clone(sample), self.checks.len()));
             }
         }
     }
@@ -137,31 +141,37 @@ impl<R> Comparison<R> {
             (Some(_), _) | (None, Exposure::Live) => 1,
         };
         let regressed = self.regressed();
-        let is_due = |(route, check): &(&Route, &Check<R>)| {
+        let is_due = |(route, check): &(&HttpRoute, &Check<R>)| {
             check.due.is_some_and(|due| due <= now) && regressed.is_none_or(|(only, _)| only == *route)
         };
         let mut due: Vec<_> = self.checks.iter().filter(is_due).collect();
-        due.sort_by_key(|(_, check)| !matches!(check.state, State::Suspect(_)));
+        due.sort_by_key(|(_, check)| (!matches!(check.state, CheckState::Suspect(_)), check.rank));
         let replays = due.into_iter().take(batch).map(|(route, check)| DueReplay {
             route,
             sample: &check.sample,
-            reference: (check.state != State::Untried).then_some(check.inconclusive_rounds as usize),
+            reference: (check.state != CheckState::Untried).then_some(check.inconclusive_rounds as usize),
         });
         replays.collect()
     }
 
-    pub(crate) fn record(&mut self, route: &Route, subject: Outcome, reference: Option<Outcome>, now: Duration) {
+    pub(crate) fn record(
+        &mut self,
+        route: &HttpRoute,
+        subject: HttpOutcome,
+        reference: Option<HttpOutcome>,
+        now: Duration,
+    ) {
         let Some(check) = self.checks.get_mut(route) else { return };
-        if matches!(subject, Outcome::Status(429 | 503)) && check.throttled_rounds < MAX_THROTTLED_ROUNDS {
+        if matches!(subject, HttpOutcome::Status(429 | 503)) && check.throttled_rounds < MAX_THROTTLED_ROUNDS {
             check.throttled_rounds += 1;
             self.throttled_until = Some(now + THROTTLED_PAUSE);
             return;
         }
         let has_failed = match subject {
-            Outcome::NoResponse | Outcome::Status(500..) => true,
+            HttpOutcome::NoResponse | HttpOutcome::Status(500..) => true,
             // A script with another hash is gone by design, and a redirect may lead to a login.
-            Outcome::Status(404) => check.sample.is_page || check.is_home_page(route),
-            Outcome::Status(_) => false,
+            HttpOutcome::Status(404) => check.sample.is_page || check.is_home_page(route),
+            HttpOutcome::Status(_) => false,
         };
         check.successes = if has_failed { 0 } else { check.successes + 1 };
         // A route that fails most of the time also succeeds now and then.
@@ -169,16 +179,16 @@ impl<R> Comparison<R> {
             check.due = Some(now + SUSPECT_INTERVAL);
             return;
         }
-        let may_be_rate_limit = self.exposure == Exposure::Live && subject == Outcome::Status(503);
-        check.statuses = [subject.status(), reference.map_or(0, Outcome::status)];
+        let may_be_rate_limit = self.exposure == Exposure::Live && subject == HttpOutcome::Status(503);
+        check.statuses = [subject.status(), reference.map_or(0, HttpOutcome::status)];
         check.state = match reference {
-            _ if !has_failed => State::Passed,
-            _ if may_be_rate_limit => State::Inconclusive,
-            None => State::Suspect(0),
+            _ if !has_failed => CheckState::Passed,
+            _ if may_be_rate_limit => CheckState::Inconclusive,
+            None => CheckState::Suspect(0),
             Some(reference) if reference.is_success() => reproduced(check.state),
-            Some(_) => State::Inconclusive,
+            Some(_) => CheckState::Inconclusive,
         };
-        check.inconclusive_rounds += u32::from(check.state == State::Inconclusive);
+        check.inconclusive_rounds += u32::from(check.state == CheckState::Inconclusive);
         check.due = check.interval().map(|interval| now + interval);
     }
 
@@ -187,14 +197,19 @@ impl<R> Comparison<R> {
     }
 
     /// The samples that the subject has answered with 2xx.
-    pub(crate) fn succeeded(&self) -> impl Iterator<Item = (&Route, &Arc<Sample<R>>)> {
+    pub(crate) fn succeeded(&self) -> impl Iterator<Item = (&HttpRoute, &Arc<Sample<R>>)> {
         let has_succeeded =
-            |check: &Check<R>| check.state == State::Passed && Outcome::Status(check.statuses[0]).is_success();
+            |check: &Check<R>| check.state == CheckState::Passed && HttpOutcome::Status(check.statuses[0]).is_success();
         self.checks.iter().filter(move |(_, check)| has_succeeded(check)).map(|(route, check)| (route, &check.sample))
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        let is_open = |check: &Check<R>| matches!(check.state, State::Untried | State::Suspect(_));
+        let pauses: u32 = self.checks.values().map(|check| check.throttled_rounds).sum();
+        let is_open = |check: &Check<R>| match check.state {
+            CheckState::Untried => pauses <= MAX_AWAITED_PAUSES,
+            CheckState::Suspect(_) => true,
+            CheckState::Regressed(_) | CheckState::Inconclusive | CheckState::Passed => false,
+        };
         self.regressed().is_none() && self.checks.values().any(is_open)
     }
 
@@ -207,8 +222,8 @@ impl<R> Comparison<R> {
         Some(Regression { route: route.clone(), status: *status, reference_status: *reference_status })
     }
 
-    fn regressed(&self) -> Option<(&Route, &Check<R>)> {
-        let mut regressed = self.checks.iter().filter(|(_, check)| matches!(check.state, State::Regressed(_)));
+    fn regressed(&self) -> Option<(&HttpRoute, &Check<R>)> {
+        let mut regressed = self.checks.iter().filter(|(_, check)| matches!(check.state, CheckState::Regressed(_)));
         let error = regressed.clone().find(|(route, check)| !check.is_missing() || check.is_home_page(route));
         error.or_else(|| regressed.next().filter(|_| self.lacks_most_pages()))
     }
@@ -218,7 +233,7 @@ impl<R> Comparison<R> {
     fn lacks_most_pages(&self) -> bool {
         let mut balances = BTreeMap::<IpAddr, i32>::new();
         for check in self.checks.values().filter(|check| check.sample.is_page) {
-            let is_gone = matches!(check.state, State::Regressed(_));
+            let is_gone = matches!(check.state, CheckState::Regressed(_));
             *balances.entry(check.sample.client).or_default() += if is_gone { 1 } else { -1 };
         }
         let votes = balances.values().filter(|balance| **balance > 0).count();
@@ -227,17 +242,17 @@ impl<R> Comparison<R> {
 }
 
 impl<R> Check<R> {
-    fn new(sample: Arc<Sample<R>>) -> Self {
-        let (state, due) = (State::Untried, Some(Duration::ZERO));
-        Self { sample, state, due, inconclusive_rounds: 0, throttled_rounds: 0, successes: 0, statuses: [0; 2] }
+    fn new(sample: Arc<Sample<R>>, rank: usize) -> Self {
+        let (state, due) = (CheckState::Untried, Some(Duration::ZERO));
+        Self { sample, rank, state, due, inconclusive_rounds: 0, throttled_rounds: 0, successes: 0, statuses: [0; 2] }
     }
 
     fn is_failing(&self) -> bool {
-        matches!(self.state, State::Suspect(_) | State::Regressed(_))
+        matches!(self.state, CheckState::Suspect(_) | CheckState::Regressed(_))
     }
 
     /// With a query, a client could choose a page that the release has removed.
-    fn is_home_page(&self, route: &Route) -> bool {
+    fn is_home_page(&self, route: &HttpRoute) -> bool {
         route.is_home_page() && self.sample.is_plain
     }
 
@@ -247,22 +262,22 @@ impl<R> Check<R> {
 
     fn interval(&self) -> Option<Duration> {
         match self.state {
-            State::Untried | State::Suspect(_) => Some(SUSPECT_INTERVAL),
-            State::Regressed(rounds) => (rounds < MAX_REGRESSED_ROUNDS).then_some(REGRESSED_INTERVAL),
-            State::Inconclusive => {
+            CheckState::Untried | CheckState::Suspect(_) => Some(SUSPECT_INTERVAL),
+            CheckState::Regressed(rounds) => (rounds < MAX_REGRESSED_ROUNDS).then_some(REGRESSED_INTERVAL),
+            CheckState::Inconclusive => {
                 (self.inconclusive_rounds < MAX_INCONCLUSIVE_ROUNDS).then_some(INCONCLUSIVE_INTERVAL)
             }
-            State::Passed => None,
+            CheckState::Passed => None,
         }
     }
 }
 
 /// The state after a round in which only the subject has failed.
-fn reproduced(state: State) -> State {
+fn reproduced(state: CheckState) -> CheckState {
     match state {
-        State::Untried | State::Inconclusive | State::Passed => State::Suspect(1),
-        State::Suspect(rounds) if rounds + 1 < REPRODUCTIONS => State::Suspect(rounds + 1),
-        State::Suspect(_) => State::Regressed(0),
-        State::Regressed(rounds) => State::Regressed(rounds.saturating_add(1)),
+        CheckState::Untried | CheckState::Inconclusive | CheckState::Passed => CheckState::Suspect(1),
+        CheckState::Suspect(rounds) if rounds + 1 < REPRODUCTIONS => CheckState::Suspect(rounds + 1),
+        CheckState::Suspect(_) => CheckState::Regressed(0),
+        CheckState::Regressed(rounds) => CheckState::Regressed(rounds.saturating_add(1)),
     }
 }

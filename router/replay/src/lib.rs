@@ -2,8 +2,8 @@
 //! requests, and pass in the time.
 //!
 //! Clients choose what they send, so their errors prove nothing about a task. A router therefore keeps one successful
-//! `GET` for each route, a *sample*, and replays it. A *regression* is a sample that fails several times in a row, while
-//! it succeeds at the *reference*:
+//! `GET` for each route, a *sample*, and replays it. A *regression* is a sample that fails several times in a row,
+//! while it succeeds at the *reference*:
 //!
 //! | subject | samples | reference | a regression leads to |
 //! |---|---|---|---|
@@ -16,8 +16,8 @@
 //! # Walk: a release
 //!
 //! 1. Routers collect samples all the time (`router/replay/src/table.rs`).
-//! 2. The first new task is a canary, and gets no requests of clients (`router/src/tasks/ready.rs`). Each router replays
-//!    its samples there (`router/replay/src/comparison.rs`), and reports the result in the facts of its node.
+//! 2. The first new task is a canary, and gets no requests of clients (`router/src/tasks/ready.rs`). Each router
+//!    replays its samples there (`router/replay/src/comparison.rs`), and reports the result in the facts of its node.
 //! 3. A regression is a failed check of the canary. Otherwise it is verified after the monitoring period
 //!    (`manager/domain/src/verification.rs`).
 //! 4. While the tasks are replaced, each client switches to the new version once (`router/src/tasks/affinity.rs`).
@@ -34,8 +34,8 @@ mod table;
 mod tests;
 mod verifier;
 
-pub use comparison::Outcome;
-pub use report::{CheckPhase, FailingRoute, Regression, Report, StackCheck, Subject};
-pub use route::{Route, RouteKey};
+pub use comparison::HttpOutcome;
+pub use report::{CheckPhase, FailingRoute, Regression, ReplaySubject, Report, StackCheck};
+pub use route::{HttpRoute, RouteKey};
 pub use table::{MAX_SAMPLE_LATENCY, Sample};
 pub use verifier::{ROUND_INTERVAL, Replay, Role, Verifier};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_proto::v1;
 
-use crate::route::Route;
+use crate::route::HttpRoute;
 
 /// The order to replay the samples of a service because its stack is being deployed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub enum CheckPhase {
 
 /// What a comparison is about.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Subject {
+pub enum ReplaySubject {
     /// The canary with this task id.
     Canary(String),
     /// The service as a whole.
@@ -40,7 +40,7 @@ pub enum Subject {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// What is compared.
-    pub subject: Subject,
+    pub subject: ReplaySubject,
     /// The number of routes whose sample has succeeded.
     pub routes: u32,
     /// Some samples have no result yet.
@@ -53,7 +53,7 @@ pub struct Report {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Regression {
     /// Its route.
-    pub route: Route,
+    pub route: HttpRoute,
     /// The status at the subject; 0: no response.
     pub status: u16,
     /// The status at the reference.
@@ -64,10 +64,11 @@ pub struct Regression {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailingRoute {
     /// The route.
-    pub route: Route,
+    pub route: HttpRoute,
     /// The status of the first failure; 0: no response.
     pub status: u16,
-    /// The number of failures in a row. It stops at [`v1::RequestFault::ENOUGH_FAILURES`], so that a report rarely changes.
+    /// The number of failures in a row. It stops at [`v1::RequestFault::ENOUGH_FAILURES`], so that a report rarely
+    /// changes.
     pub failures: u32,
     /// Whether more than one client has got an error.
     pub has_several_clients: bool,
@@ -85,8 +86,8 @@ impl Report {
     /// The message for the managers.
     pub fn to_message(&self, service_id: &str) -> v1::ReplayReport {
         let (task_id, stack_check) = match &self.subject {
-            Subject::Canary(id) | Subject::Task(id) => (id.clone(), None),
-            Subject::Service(StackCheck { revision, phase }) => {
+            ReplaySubject::Canary(id) | ReplaySubject::Task(id) => (id.clone(), None),
+            ReplaySubject::Service(StackCheck { revision, phase }) => {
                 (String::new(), Some(v1::StackCheck { revision: *revision, is_final: *phase == CheckPhase::Verify }))
             }
         };

@@ -16,15 +16,15 @@ const ID: &str = "{id}";
 /// A route, such as `GET /orders/{id}`.
 ///
 /// ```
-/// use skep_replay::Route;
+/// use skep_replay::HttpRoute;
 ///
-/// assert_eq!(Route::new("GET", "/v1/orders/17").as_str(), "GET /v1/orders/{id}");
-/// assert_eq!(Route::new("GET", "/assets/index-B4x9kQ2a.js").as_str(), "GET /assets/{id}");
+/// assert_eq!(HttpRoute::new("GET", "/v1/orders/17").as_str(), "GET /v1/orders/{id}");
+/// assert_eq!(HttpRoute::new("GET", "/assets/index-B4x9kQ2a.js").as_str(), "GET /assets/{id}");
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Route(String);
+pub struct HttpRoute(String);
 
-impl Route {
+impl HttpRoute {
     /// The route of a request. `path` has no query.
     pub fn new(method: &str, path: &str) -> Self {
         Self(format!("{method} {}", segments(path).collect::<Vec<_>>().join("/")))
@@ -40,18 +40,18 @@ impl Route {
     }
 }
 
-impl fmt::Display for Route {
+impl fmt::Display for HttpRoute {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.0)
     }
 }
 
-/// The hash of a [`Route`]. Unlike that, it needs no allocation, so it can be computed for each request.
+/// The hash of a [`HttpRoute`]. Unlike that, it needs no allocation, so it can be computed for each request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RouteKey(pub u64);
 
 impl RouteKey {
-    /// The key of [`Route::new`] with the same arguments.
+    /// The key of [`HttpRoute::new`] with the same arguments.
     pub fn new(method: &str, path: &str) -> Self {
         let mut hasher = DefaultHasher::new();
         method.hash(&mut hasher);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use skep_proto::v1::RequestFault;
 
 use crate::report::FailingRoute;
-use crate::route::Route;
+use crate::route::HttpRoute;
 
 /// The most routes of a service. It limits the memory, and the requests of a comparison.
 pub(crate) const MAX_ROUTES: usize = 100;
@@ -40,9 +40,9 @@ pub struct Sample<R> {
     pub latency: Duration,
 }
 
-pub(crate) struct RouteTable<R>(BTreeMap<Route, Entry<R>>);
+pub(crate) struct RouteTable<R>(BTreeMap<HttpRoute, RouteEntry<R>>);
 
-struct Entry<R> {
+struct RouteEntry<R> {
     /// The first client. When the table is full, the client with the most routes loses one.
     owner: IpAddr,
     succeeded_at: Option<Duration>,
@@ -74,7 +74,7 @@ impl<R> Default for RouteTable<R> {
 impl<R> RouteTable<R> {
     pub(crate) fn record_success(
         &mut self,
-        route: Route,
+        route: HttpRoute,
         client: IpAddr,
         sample: impl FnOnce() -> Option<Sample<R>>,
         now: Duration,
@@ -94,7 +94,7 @@ impl<R> RouteTable<R> {
 
     /// Anybody can request a broken page, so only routes count that have worked. The home page has to work anyway, but
     /// some APIs answer 503 there.
-    pub(crate) fn record_failure(&mut self, route: &Route, client: IpAddr, status: u16, now: Duration) {
+    pub(crate) fn record_failure(&mut self, route: &HttpRoute, client: IpAddr, status: u16, now: Duration) {
         let has_worked = self.0.get(route).is_some_and(|entry| entry.succeeded_at.is_some());
         let has_to_work = has_worked || (route.is_home_page() && status != 503);
         if !has_to_work {
@@ -118,16 +118,16 @@ impl<R> RouteTable<R> {
     }
 
     /// Whether two clients have got errors for a route lately.
-    pub(crate) fn fails_for_several_clients(&self, route: &Route, now: Duration) -> bool {
+    pub(crate) fn fails_for_several_clients(&self, route: &HttpRoute, now: Duration) -> bool {
         let earlier = self.0.get(route).and_then(|entry| entry.failed_clients[1]);
         earlier.is_some_and(|(_, at)| now < at + CONFIRMATION_WINDOW)
     }
 
-    fn entry(&mut self, route: Route, owner: IpAddr) -> &mut Entry<R> {
+    fn entry(&mut self, route: HttpRoute, owner: IpAddr) -> &mut RouteEntry<R> {
         if self.0.len() >= MAX_ROUTES && !self.0.contains_key(&route) {
             self.evict();
         }
-        self.0.entry(route).or_insert(Entry {
+        self.0.entry(route).or_insert(RouteEntry {
             owner,
             succeeded_at: None,
             successes: 0,
@@ -143,7 +143,7 @@ impl<R> RouteTable<R> {
         for entry in self.0.values() {
             *counts.entry(entry.owner).or_default() += 1;
         }
-        let rank = |entry: &Entry<R>| (std::cmp::Reverse(counts[&entry.owner]), entry.succeeded_at);
+        let rank = |entry: &RouteEntry<R>| (std::cmp::Reverse(counts[&entry.owner]), entry.succeeded_at);
         let evicted = self.0.iter().min_by_key(|(_, entry)| rank(entry)).map(|(route, _)| route.clone());
         if let Some(route) = evicted {
             self.0.remove(&route);
@@ -162,12 +162,12 @@ impl<R> RouteTable<R> {
         self.0.values_mut().for_each(|entry| entry.sample = None);
     }
 
-    pub(crate) fn sample(&self, route: &Route) -> Option<&Arc<Sample<R>>> {
+    pub(crate) fn sample(&self, route: &HttpRoute) -> Option<&Arc<Sample<R>>> {
         self.0.get(route)?.sample.as_ref().map(|(sample, _)| sample)
     }
 
     /// The most used routes first.
-    pub(crate) fn samples(&self) -> impl Iterator<Item = (&Route, &Arc<Sample<R>>)> {
+    pub(crate) fn samples(&self) -> impl Iterator<Item = (&HttpRoute, &Arc<Sample<R>>)> {
         let mut entries: Vec<_> = self.0.iter().collect();
         entries.sort_by_key(|(_, entry)| std::cmp::Reverse(entry.successes));
         entries.into_iter().filter_map(|(route, entry)| Some((route, &entry.sample.as_ref()?.0)))

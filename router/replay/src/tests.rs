@@ -18,8 +18,8 @@ fn client(number: u8) -> IpAddr {
     [192, 0, 2, number].into()
 }
 
-fn outcome(status: u16) -> Outcome {
-    if status == 0 { Outcome::NoResponse } else { Outcome::Status(status) }
+fn outcome(status: u16) -> HttpOutcome {
+    if status == 0 { HttpOutcome::NoResponse } else { HttpOutcome::Status(status) }
 }
 
 impl Router {
@@ -34,7 +34,7 @@ impl Router {
         let (client, is_page) = (client(number), !path.contains('.'));
         let is_plain = !path.contains("my-");
         let sample = || Some(Sample { request: path.to_owned(), client, is_page, is_plain, latency: Duration::ZERO });
-        self.verifier.record_success(Route::new("GET", path), client, sample, self.now);
+        self.verifier.record_success(HttpRoute::new("GET", path), client, sample, self.now);
     }
 
     fn configure(&mut self, tasks: &[&str], phase: Option<CheckPhase>) {
@@ -97,7 +97,7 @@ fn a_good_release_gets_each_sample_once_and_the_old_version_none() {
         requests.push(format!("{task} {path}"));
         200
     });
-    assert_eq!(requests, ["new /", "new /help", "new /orders/1"]);
+    assert_eq!(requests, ["new /orders/1", "new /", "new /help"]);
     assert_eq!(router.verifier.reports()[0].routes, 3);
 }
 
@@ -160,7 +160,7 @@ fn a_stack_check_blames_only_what_worked_just_before_the_deployment() {
 #[test]
 fn a_request_with_credentials_counts_against_the_same_version_only_if_two_clients_fail() {
     for clients in [1, 2] {
-        let (mut router, route) = (Router::after(&["/my-cart"]), Route::new("GET", "/my-cart"));
+        let (mut router, route) = (Router::after(&["/my-cart"]), HttpRoute::new("GET", "/my-cart"));
         router.configure(&["a", "b"], Some(CheckPhase::Baseline));
         router.run(1, &mut |_, _| 200);
         (1..=clients)
@@ -186,14 +186,14 @@ fn a_route_that_fails_most_of_the_time_stays_a_regression() {
 fn two_broken_tasks_do_not_excuse_each_other() {
     let mut router = Router::after(&["/"]);
     router.configure(&["a", "b", "c"], None);
-    router.verifier.suspect("a", &Route::new("GET", "/"), router.now);
+    router.verifier.suspect("a", &HttpRoute::new("GET", "/"), router.now);
     router.run(4, &mut |task, _| if task == "c" { 200 } else { 500 });
     assert!(router.verifier.is_ejected("a"));
 }
 
 #[test]
 fn a_task_is_ejected_only_while_it_fails_what_another_one_answers() {
-    let (mut router, home) = (Router::after(&["/"]), Route::new("GET", "/"));
+    let (mut router, home) = (Router::after(&["/"]), HttpRoute::new("GET", "/"));
     router.configure(&["a", "b"], None);
     for (status_at_a, status_at_b, is_ejected) in
         [(200, 200, false), (500, 500, false), (503, 200, false), (0, 200, true)]
@@ -209,10 +209,10 @@ fn a_task_is_ejected_only_while_it_fails_what_another_one_answers() {
 
 #[test]
 fn a_route_fails_if_it_has_worked_and_no_success_follows() {
-    let (mut router, order) = (Router::default(), Route::new("POST", "/orders"));
+    let (mut router, order) = (Router::default(), HttpRoute::new("POST", "/orders"));
     router.verifier.record_success(order.clone(), client(1), || None, Duration::ZERO);
-    for route in [&order, &Route::new("POST", "/never-worked")] {
-        router.verifier.record_failure(route, client(1), Outcome::Status(500), Duration::from_secs(60));
+    for route in [&order, &HttpRoute::new("POST", "/never-worked")] {
+        router.verifier.record_failure(route, client(1), HttpOutcome::Status(500), Duration::from_secs(60));
     }
     let failing = |router: &Router, seconds| router.verifier.failing_routes(Duration::from_secs(seconds));
     assert_eq!(failing(&router, 61), []);

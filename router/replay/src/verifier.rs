@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::comparison::{Comparison, DueReplay, Exposure, Outcome};
-use crate::report::{CheckPhase, FailingRoute, Report, StackCheck, Subject};
-use crate::route::Route;
+use crate::comparison::{Comparison, DueReplay, Exposure, HttpOutcome};
+use crate::report::{CheckPhase, FailingRoute, ReplaySubject, Report, StackCheck};
+use crate::route::HttpRoute;
 use crate::table::{RouteTable, Sample};
 
 /// The pause after each call of [`Verifier::next_replays`]. It limits a comparison to 40 requests per second.
@@ -33,8 +33,8 @@ pub enum Role {
 /// A request to send now. Pass its outcomes to [`Verifier::record_replay`].
 #[derive(Debug)]
 pub struct Replay<R> {
-    subject: Subject,
-    route: Route,
+    subject: ReplaySubject,
+    route: HttpRoute,
     /// The request.
     pub sample: Arc<Sample<R>>,
     /// The id of the task that gets it.
@@ -59,7 +59,7 @@ impl<R> Replay<R> {
 pub struct Verifier<R> {
     routes: RouteTable<R>,
     tasks: BTreeMap<String, Role>,
-    comparisons: BTreeMap<Subject, Comparison<R>>,
+    comparisons: BTreeMap<ReplaySubject, Comparison<R>>,
     /// When each regular task was last suspected.
     suspected_at: BTreeMap<String, Duration>,
     /// Spreads the replays of a stack check over the tasks.
@@ -76,17 +76,19 @@ impl<R> Default for Verifier<R> {
 impl<R> Verifier<R> {
     /// Sets the tasks by id, and the order of the managers. Begins and ends the comparisons that follow from them.
     pub fn configure(&mut self, tasks: BTreeMap<String, Role>, check: Option<StackCheck>) {
-        if let Some(check) = check.filter(|check| !self.comparisons.contains_key(&Subject::Service(*check))) {
-            self.comparisons.insert(Subject::Service(check), self.begin(check));
+        if let Some(check) = check.filter(|check| !self.comparisons.contains_key(&ReplaySubject::Service(*check))) {
+            self.comparisons.insert(ReplaySubject::Service(check), self.begin(check));
         }
         self.comparisons.retain(|subject, _| match subject {
-            Subject::Canary(id) => tasks.get(id) == Some(&Role::Canary),
-            Subject::Task(id) => tasks.get(id) == Some(&Role::Regular),
-            Subject::Service(own) => check == Some(*own),
+            ReplaySubject::Canary(id) => tasks.get(id) == Some(&Role::Canary),
+            ReplaySubject::Task(id) => tasks.get(id) == Some(&Role::Regular),
+            ReplaySubject::Service(own) => check == Some(*own),
         });
         self.suspected_at.retain(|id, _| tasks.contains_key(id));
         for (id, _) in tasks.iter().filter(|(_, role)| **role == Role::Canary) {
-            self.comparisons.entry(Subject::Canary(id.clone())).or_insert_with(|| Comparison::new(Exposure::Isolated));
+            self.comparisons
+                .entry(ReplaySubject::Canary(id.clone()))
+                .or_insert_with(|| Comparison::new(Exposure::Isolated));
         }
         self.tasks = tasks;
         self.update_comparisons();
@@ -97,7 +99,7 @@ impl<R> Verifier<R> {
         match check.phase {
             CheckPhase::Baseline => comparison.add(self.routes.samples()),
             CheckPhase::Verify => {
-                let baseline = Subject::Service(StackCheck { phase: CheckPhase::Baseline, ..check });
+                let baseline = ReplaySubject::Service(StackCheck { phase: CheckPhase::Baseline, ..check });
                 comparison.add(self.comparisons.get(&baseline).into_iter().flat_map(Comparison::succeeded));
             }
         }
@@ -108,11 +110,11 @@ impl<R> Verifier<R> {
     fn update_comparisons(&mut self) {
         let has_reference = !self.references().is_empty();
         self.comparisons.retain(|subject, comparison| match subject {
-            Subject::Canary(_) | Subject::Service(_) => true,
-            Subject::Task(_) => has_reference && comparison.has_replays_left(),
+            ReplaySubject::Canary(_) | ReplaySubject::Service(_) => true,
+            ReplaySubject::Task(_) => has_reference && comparison.has_replays_left(),
         });
         for (subject, comparison) in &mut self.comparisons {
-            if has_reference && matches!(subject, Subject::Canary(_)) {
+            if has_reference && matches!(subject, ReplaySubject::Canary(_)) {
                 comparison.add(self.routes.samples());
             }
         }
@@ -133,7 +135,7 @@ impl<R> Verifier<R> {
     /// `None` unless the request may be replayed.
     pub fn record_success(
         &mut self,
-        route: Route,
+        route: HttpRoute,
         client: IpAddr,
         sample: impl FnOnce() -> Option<Sample<R>>,
         now: Duration,
@@ -142,20 +144,20 @@ impl<R> Verifier<R> {
     }
 
     /// Records that a client has got a status from 500, or no response.
-    pub fn record_failure(&mut self, route: &Route, client: IpAddr, outcome: Outcome, now: Duration) {
+    pub fn record_failure(&mut self, route: &HttpRoute, client: IpAddr, outcome: HttpOutcome, now: Duration) {
         self.routes.record_failure(route, client, outcome.status(), now);
     }
 
     /// Compares a regular task with another one, because a request of this route has failed there or is late. Returns
     /// whether that comparison begins.
-    pub fn suspect(&mut self, task: &str, route: &Route, now: Duration) -> bool {
+    pub fn suspect(&mut self, task: &str, route: &HttpRoute, now: Duration) -> bool {
         let Some(sample) = self.routes.sample(route) else { return false };
         if !self.speaks_for_all(route, sample, now) {
             return false;
         }
-        let subject = Subject::Task(task.to_owned());
-        let is_examined = |(subject, comparison): &(&Subject, &Comparison<R>)| {
-            matches!(subject, Subject::Task(_)) && comparison.regression().is_none()
+        let subject = ReplaySubject::Task(task.to_owned());
+        let is_examined = |(subject, comparison): &(&ReplaySubject, &Comparison<R>)| {
+            matches!(subject, ReplaySubject::Task(_)) && comparison.regression().is_none()
         };
         let begins = self.tasks.get(task) == Some(&Role::Regular)
             && self.suspected_at.get(task).is_none_or(|at| now >= *at + SUSPICION_PAUSE)
@@ -173,13 +175,13 @@ impl<R> Verifier<R> {
 
     /// A client can make its own request fail later or at another task, for example by what it puts into its cart. So
     /// where the same version is the reference, such a sample counts only if the route fails for others too.
-    fn speaks_for_all(&self, route: &Route, sample: &Sample<R>, now: Duration) -> bool {
+    fn speaks_for_all(&self, route: &HttpRoute, sample: &Sample<R>, now: Duration) -> bool {
         sample.is_plain || self.routes.fails_for_several_clients(route, now)
     }
 
     /// Whether a regular task fails a request that another one answers, so that it should get no requests of clients.
     pub fn is_ejected(&self, task: &str) -> bool {
-        let comparison = self.comparisons.get(&Subject::Task(task.to_owned()));
+        let comparison = self.comparisons.get(&ReplaySubject::Task(task.to_owned()));
         comparison.is_some_and(|comparison| comparison.regression().is_some())
     }
 
@@ -192,9 +194,9 @@ impl<R> Verifier<R> {
 
     /// Whether [`Self::next_replays`] may return something, now or later.
     pub fn has_work(&self) -> bool {
-        let is_active = |(subject, comparison): (&Subject, &Comparison<R>)| match subject {
-            Subject::Canary(_) => true,
-            Subject::Service(_) | Subject::Task(_) => comparison.has_replays_left(),
+        let is_active = |(subject, comparison): (&ReplaySubject, &Comparison<R>)| match subject {
+            ReplaySubject::Canary(_) => true,
+            ReplaySubject::Service(_) | ReplaySubject::Task(_) => comparison.has_replays_left(),
         };
         self.comparisons.iter().any(is_active)
     }
@@ -212,10 +214,10 @@ impl<R> Verifier<R> {
     }
 
     /// `None`: the task that it needs is missing.
-    fn replay(&self, subject: &Subject, due: &DueReplay<'_, R>, references: &[&String]) -> Option<Replay<R>> {
+    fn replay(&self, subject: &ReplaySubject, due: &DueReplay<'_, R>, references: &[&String]) -> Option<Replay<R>> {
         let (task, reference) = match subject {
-            Subject::Service(_) => (references[self.turn.checked_rem(references.len())?], None),
-            Subject::Canary(id) | Subject::Task(id) => {
+            ReplaySubject::Service(_) => (references[self.turn.checked_rem(references.len())?], None),
+            ReplaySubject::Canary(id) | ReplaySubject::Task(id) => {
                 let others: Vec<&String> = references.iter().copied().filter(|other| *other != id).collect();
                 let position = due.reference.unwrap_or_default().checked_rem(others.len())?;
                 (id, due.reference.map(|_| others[position].clone()))
@@ -226,14 +228,20 @@ impl<R> Verifier<R> {
     }
 
     /// Records the outcomes at [`Replay::task`] and [`Replay::reference`].
-    pub fn record_replay(&mut self, replay: &Replay<R>, outcome: Outcome, reference: Option<Outcome>, now: Duration) {
+    pub fn record_replay(
+        &mut self,
+        replay: &Replay<R>,
+        outcome: HttpOutcome,
+        reference: Option<HttpOutcome>,
+        now: Duration,
+    ) {
         let reference = match replay.subject {
-            Subject::Canary(_) | Subject::Task(_) => reference,
-            Subject::Service(check) => {
+            ReplaySubject::Canary(_) | ReplaySubject::Task(_) => reference,
+            ReplaySubject::Service(check) => {
                 let counts =
                     check.phase == CheckPhase::Verify && self.speaks_for_all(&replay.route, &replay.sample, now);
                 // The reference is the success in the baseline. Without one, a failure is inconclusive.
-                Some(if counts { Outcome::Status(200) } else { outcome })
+                Some(if counts { HttpOutcome::Status(200) } else { outcome })
             }
         };
         if let Some(comparison) = self.comparisons.get_mut(&replay.subject) {
@@ -250,9 +258,9 @@ impl<R> Verifier<R> {
             let (is_running, regression) = (has_reference && comparison.is_running(), comparison.regression());
             let is_reported = match subject {
                 // The managers wait for this report.
-                Subject::Service(_) => true,
-                Subject::Canary(_) => routes > 0 || is_running || regression.is_some(),
-                Subject::Task(_) => regression.is_some(),
+                ReplaySubject::Service(_) => true,
+                ReplaySubject::Canary(_) => routes > 0 || is_running || regression.is_some(),
+                ReplaySubject::Task(_) => regression.is_some(),
             };
             if is_reported {
                 reports.push(Report { subject: subject.clone(), routes, is_running, regression });

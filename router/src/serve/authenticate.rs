@@ -19,7 +19,7 @@ use crate::config::{Confidential, ForwardAuth};
 use crate::limits::{Limits, MAX_BUFFER};
 use crate::rules::headers::{FORWARDED_HOST, are_twins, has_item, items, prepare_response, remove_if, value};
 use crate::rules::rejection::Rejection;
-use crate::tasks::{Choice, Client, Delivery, Upload, deliver};
+use crate::tasks::{Choice, ClientIdentity, Delivery, Upload, deliver};
 
 /// Checks the password. The task gets the name of the user instead of it.
 pub(super) async fn basic(
@@ -67,7 +67,7 @@ pub(super) async fn forward(
     headers.insert("x-forwarded-method", value(request.method.as_str()));
     headers.insert("x-forwarded-uri", value(target));
     let is_http2 = routing.routes.sites[index].1.h2c;
-    let choice = Choice { thread, preferred: None, client: Client::new(client, &request.headers) };
+    let choice = Choice { thread, preferred: None, client: ClientIdentity::new(client, &request.headers) };
     let (balancer, path) = (&routing.balancers[index], auth.path.split('?').next().unwrap_or_default());
     let how = Delivery { balancer, limits, is_http2, choice, method: &Method::GET, path };
     let lease = balancer.lease_or_queue(choice).await.ok_or(Rejection::NoTask)?;

@@ -27,7 +27,7 @@ use crate::rules::framing::Framing;
 use crate::rules::headers::{self, Provenance, Sender, has_item, items, media_type, value};
 use crate::rules::rejection::Rejection;
 use crate::rules::{etag, preflight, upgrade};
-use crate::tasks::{Balancer, Choice, Client, Delivery, Lease, Upload, deliver};
+use crate::tasks::{Balancer, Choice, ClientIdentity, Delivery, Lease, Upload, deliver};
 
 /// How long, and how much of the body, a refused HTTP/2 request is still read: more than a client sends before it has
 /// the response.
@@ -52,7 +52,7 @@ struct AdmittedRequest {
     head: Parts,
     passage: Passage,
     from: Provenance,
-    client: Client,
+    client: ClientIdentity,
     balancer: Arc<Balancer>,
     lease: Lease,
     /// The tag of the task that the client's cookie names.
@@ -220,7 +220,7 @@ impl ClientConnection {
         // Clients without the password must not be able to scale the service.
         open.service = (!is_anonymous_preflight).then_some(service);
         let preferred = sticky.then(|| headers::cookie(&head.headers, &balancer.cookie)).flatten().map(Vec::from);
-        let client = Client::new(from.client, &head.headers);
+        let client = ClientIdentity::new(from.client, &head.headers);
         let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), client };
         let lease = balancer.lease_or_queue(choice).await.ok_or(Rejection::NoTask)?;
         let options = PassOptions { sticky, compress, h2c, is_anonymous_preflight };

@@ -14,13 +14,13 @@ use crate::quota::subscriber;
 
 /// Who has sent a request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Client {
+pub(crate) struct ClientIdentity {
     /// For IPv6, the address of its subnet.
     pub(super) address: IpAddr,
     position: u32,
 }
 
-impl Client {
+impl ClientIdentity {
     /// The user agent spreads the clients behind one NAT or proxy.
     pub(crate) fn new(address: IpAddr, headers: &HeaderMap) -> Self {
         let (address, mut hasher) = (subscriber(address), DefaultHasher::new());
@@ -41,8 +41,8 @@ mod tests {
 
     #[test]
     fn clients_switch_once_and_in_proportion_to_the_tasks() {
-        let clients: Vec<Client> =
-            (0..=255).map(|host| Client::new([192, 0, 2, host].into(), &HeaderMap::new())).collect();
+        let clients: Vec<ClientIdentity> =
+            (0..=255).map(|host| ClientIdentity::new([192, 0, 2, host].into(), &HeaderMap::new())).collect();
         let mut switched = vec![false; clients.len()];
         for new_tasks in 0..=4 {
             let versions = (0..4).map(|task| if task < new_tasks { 2 } else { 1 });

@@ -13,7 +13,7 @@ use skep_replay::Role;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::affinity::Client;
+use super::affinity::ClientIdentity;
 use super::observer::{Observed, Observer};
 use super::task::{Lease, ReadyTask, tag};
 use crate::config::{SampleRules, Site, TrafficState, service_of};
@@ -29,7 +29,7 @@ pub(crate) struct Balancer {
     /// The name of the cookie for sticky sessions. Services under one host name have different ones.
     pub(crate) cookie: String,
     /// The newest version first.
-    members: RwLock<Vec<Member>>,
+    backends: RwLock<Vec<BalancedTask>>,
     turn: AtomicUsize,
     pub(super) observer: Observer,
     sample_rules: Mutex<SampleRules>,
@@ -47,12 +47,13 @@ pub(crate) struct Balancer {
 }
 
 /// A task with what the configuration says about it.
-struct Member {
+struct BalancedTask {
     task: Arc<ReadyTask>,
     traffic_state: TrafficState,
     /// See [`Site::versions`].
     version: u64,
-    /// The tag of its predecessor, whose sticky clients it takes over. Otherwise the first new task would get most of them.
+    /// The tag of its predecessor, whose sticky clients it takes over. Otherwise the first new task would get most of
+    /// them.
     inherited_tag: Option<String>,
 }
 
@@ -63,7 +64,7 @@ pub(crate) struct Choice<'a> {
     pub(crate) thread: usize,
     /// The tag of the task that the client's cookie names.
     pub(crate) preferred: Option<&'a [u8]>,
-    pub(crate) client: Client,
+    pub(crate) client: ClientIdentity,
 }
 
 /// How good a task is for a request, the best first.
@@ -78,7 +79,7 @@ enum Rank {
     LastResort,
 }
 
-impl Member {
+impl BalancedTask {
     fn rank(&self) -> Rank {
         match self.traffic_state {
             TrafficState::LastResort => Rank::LastResort,
@@ -110,7 +111,7 @@ impl Member {
         }
     }
 
-    /// Call it with the lock of the members, so that a removed task can't become busy later.
+    /// Call it with the lock of the backends, so that a removed task can't become busy later.
     fn lease(&self, choice: Choice<'_>) -> Lease {
         Lease::new(&self.task, self.traffic_state, choice.thread)
     }
@@ -120,7 +121,7 @@ impl Balancer {
     pub(super) fn new(site_name: &str, queue_quota: Arc<Quota<usize>>, replay_wake: Arc<Notify>) -> Self {
         Self {
             cookie: format!("skep_{}", tag(service_of(site_name))),
-            members: RwLock::default(),
+            backends: RwLock::default(),
             turn: AtomicUsize::new(0),
             observer: Observer::new(),
             sample_rules: Mutex::default(),
@@ -136,27 +137,27 @@ impl Balancer {
     /// Applies a configuration. Returns the tasks that it no longer has.
     pub(super) fn configure(&self, site: &Site, threads: usize) -> Vec<Arc<ReadyTask>> {
         self.queue_seconds.store(site.queue_timeout.as_secs().try_into().unwrap_or(u32::MAX), Relaxed);
-        let mut members = self.members.write();
-        let before = usable_addresses(&members);
+        let mut backends = self.backends.write();
+        let before = usable_addresses(&backends);
         let mut known: BTreeMap<(String, SocketAddr), Arc<ReadyTask>> =
-            members.drain(..).map(|member| ((member.task.id.clone(), member.task.address), member.task)).collect();
+            backends.drain(..).map(|backend| ((backend.task.id.clone(), backend.task.address), backend.task)).collect();
         for (id, address) in &site.tasks {
             let task = known.remove(&(id.clone(), *address));
-            members.push(Member {
+            backends.push(BalancedTask {
                 task: task.unwrap_or_else(|| Arc::new(ReadyTask::new(id, *address, site, threads))),
                 traffic_state: site.traffic_state(id),
                 version: site.versions.get(id).copied().unwrap_or_default(),
                 inherited_tag: site.predecessors.get(id).filter(|_| site.sticky).map(|old| tag(old)),
             });
         }
-        members.sort_by_key(|member| Reverse(member.version));
+        backends.sort_by_key(|backend| Reverse(backend.version));
         known.values().for_each(|task| task.remove());
         // A service that gets its first replicas has not been waited for yet.
-        if usable_addresses(&members) != before || site.queue_timeout.is_zero() {
+        if usable_addresses(&backends) != before || site.queue_timeout.is_zero() {
             self.outage_seconds.store(0, Relaxed);
         }
-        let roles = members.iter().filter_map(|member| Some((member.task.id.clone(), member.role()?))).collect();
-        drop(members);
+        let roles = backends.iter().filter_map(|backend| Some((backend.task.id.clone(), backend.role()?))).collect();
+        drop(backends);
         self.configure_verifier(site, roles);
         known.into_values().collect()
     }
@@ -191,35 +192,38 @@ impl Balancer {
 
     /// Chooses among the best tasks: the preferred one, or else the next in turn that has the client's version.
     fn choose(&self, choice: Choice<'_>, failed: &[SocketAddr], worst: Rank) -> Option<Lease> {
-        let members = self.members.read();
-        let untried = members.iter().filter(|member| !failed.contains(&member.task.address));
-        let rank = untried.clone().map(Member::rank).min()?.min(worst);
-        let best = untried.clone().filter(|member| member.rank() <= rank);
-        let preferred = choice.preferred.and_then(|tag| best.clone().find(|member| member.has_tag(tag)));
+        let backends = self.backends.read();
+        let untried = backends.iter().filter(|backend| !failed.contains(&backend.task.address));
+        let rank = untried.clone().map(BalancedTask::rank).min()?.min(worst);
+        let best = untried.clone().filter(|backend| backend.rank() <= rank);
+        let preferred = choice.preferred.and_then(|tag| best.clone().find(|backend| backend.has_tag(tag)));
         let of_version = || {
-            let version = version_of(choice, &members)?;
-            self.next_in_turn(best.clone().filter(|member| member.version == version))
+            let version = version_of(choice, &backends)?;
+            self.next_in_turn(best.clone().filter(|backend| backend.version == version))
         };
-        let member = preferred
+        let backend = preferred
             .or_else(of_version)
             .or_else(|| self.next_in_turn(best.clone()))
             // Another thread may have changed a rank meanwhile.
-            .or_else(|| untried.clone().find(|member| member.rank() <= worst))?;
-        Some(member.lease(choice))
+            .or_else(|| untried.clone().find(|backend| backend.rank() <= worst))?;
+        Some(backend.lease(choice))
     }
 
-    fn next_in_turn<'a>(&self, mut members: impl Iterator<Item = &'a Member> + Clone) -> Option<&'a Member> {
-        match members.clone().count() {
-            0 | 1 => members.next(),
-            count => members.nth(self.turn.fetch_add(1, Relaxed) % count),
+    fn next_in_turn<'a>(
+        &self,
+        mut backends: impl Iterator<Item = &'a BalancedTask> + Clone,
+    ) -> Option<&'a BalancedTask> {
+        match backends.clone().count() {
+            0 | 1 => backends.next(),
+            count => backends.nth(self.turn.fetch_add(1, Relaxed) % count),
         }
     }
 
     /// Chooses a task of another verified version than `current` has.
     pub(super) fn lease_other_version(&self, current: &ReadyTask, choice: Choice<'_>) -> Option<Lease> {
-        let members = self.members.read();
-        let version = members.iter().find(|member| member.task.id == current.id)?.version;
-        let others = members.iter().filter(|member| member.version != version && member.rank() <= Rank::Retiring);
+        let backends = self.backends.read();
+        let version = backends.iter().find(|backend| backend.task.id == current.id)?.version;
+        let others = backends.iter().filter(|backend| backend.version != version && backend.rank() <= Rank::Retiring);
         let mut lease = self.next_in_turn(others)?.lease(choice);
         lease.is_fallback = true;
         Some(lease)
@@ -234,7 +238,7 @@ impl Balancer {
             let _share = self.queue_quota.take_for(Some(std::ptr::from_ref(self).addr()))?;
             let _turn = self.queue.lock().await;
             while self.queue_seconds.load(Relaxed) > 0 {
-                if self.members.read().iter().any(Member::is_likely_to_answer) {
+                if self.backends.read().iter().any(BalancedTask::is_likely_to_answer) {
                     sleep(RELEASE_INTERVAL).await;
                     if let Some(lease) = self.lease(choice, &self.avoided_addresses()) {
                         return Some(lease);
@@ -249,8 +253,8 @@ impl Balancer {
     }
 
     fn avoided_addresses(&self) -> Vec<SocketAddr> {
-        let members = self.members.read();
-        members.iter().filter(|member| member.task.is_avoided()).map(|member| member.task.address).collect()
+        let backends = self.backends.read();
+        backends.iter().filter(|backend| backend.task.is_avoided()).map(|backend| backend.task.address).collect()
     }
 
     /// Records that a task has answered.
@@ -262,17 +266,17 @@ impl Balancer {
     }
 
     pub(super) fn has_regular_task(&self) -> bool {
-        self.members.read().iter().any(|member| member.rank() == Rank::Regular)
+        self.backends.read().iter().any(|backend| backend.rank() == Rank::Regular)
     }
 
     /// Whether a task other than `current` is likely to answer.
     pub(super) fn has_alternative(&self, current: &ReadyTask, failed: &[SocketAddr]) -> bool {
         let is_other = |task: &ReadyTask| task.address != current.address && !failed.contains(&task.address);
-        self.members.read().iter().any(|member| is_other(&member.task) && member.is_likely_to_answer())
+        self.backends.read().iter().any(|backend| is_other(&backend.task) && backend.is_likely_to_answer())
     }
 
     pub(super) fn task(&self, id: &str) -> Option<Arc<ReadyTask>> {
-        self.members.read().iter().find(|member| member.task.id == id).map(|member| Arc::clone(&member.task))
+        self.backends.read().iter().find(|backend| backend.task.id == id).map(|backend| Arc::clone(&backend.task))
     }
 
     /// Whether the requests for a path may be replayed.
@@ -298,28 +302,28 @@ impl Balancer {
 
     /// Copies the decisions of the verifier to the tasks, where requests read them without a lock.
     pub(super) fn apply_ejections(&self) {
-        let (members, verifier) = (self.members.read(), self.observer.verifier());
-        members.iter().for_each(|member| member.task.set_ejected(verifier.is_ejected(&member.task.id)));
+        let (backends, verifier) = (self.backends.read(), self.observer.verifier());
+        backends.iter().for_each(|backend| backend.task.set_ejected(verifier.is_ejected(&backend.task.id)));
     }
 
     /// Call once a second.
     pub(super) fn maintain(&self) {
         self.observer.maintain();
-        let members = self.members.read();
-        members.iter().for_each(|member| member.task.maintain());
-        let has_outage = |seconds: u32| seconds > 0 || !members.iter().any(Member::is_usable);
+        let backends = self.backends.read();
+        backends.iter().for_each(|backend| backend.task.maintain());
+        let has_outage = |seconds: u32| seconds > 0 || !backends.iter().any(BalancedTask::is_usable);
         let next = |seconds: u32| has_outage(seconds).then(|| seconds.saturating_add(1));
         let _ = self.outage_seconds.try_update(Relaxed, Relaxed, next);
     }
 }
 
 /// The version that a client should get. `None`: all tasks have the same.
-fn version_of(choice: Choice<'_>, members: &[Member]) -> Option<u64> {
-    if members.first()?.version == members.last()?.version {
+fn version_of(choice: Choice<'_>, backends: &[BalancedTask]) -> Option<u64> {
+    if backends.first()?.version == backends.last()?.version {
         return None;
     }
-    let regular = members.iter().filter(|member| member.traffic_state == TrafficState::Regular);
-    let mut versions = regular.map(|member| member.version);
+    let regular = backends.iter().filter(|backend| backend.traffic_state == TrafficState::Regular);
+    let mut versions = regular.map(|backend| backend.version);
     match choice.preferred {
         // It has lost its session, and would lose it once more at another old task.
         Some(_) => versions.next(),
@@ -327,8 +331,8 @@ fn version_of(choice: Choice<'_>, members: &[Member]) -> Option<u64> {
     }
 }
 
-fn usable_addresses(members: &[Member]) -> Vec<SocketAddr> {
-    let mut addresses: Vec<_> = members.iter().filter(|one| one.is_usable()).map(|one| one.task.address).collect();
+fn usable_addresses(backends: &[BalancedTask]) -> Vec<SocketAddr> {
+    let mut addresses: Vec<_> = backends.iter().filter(|one| one.is_usable()).map(|one| one.task.address).collect();
     addresses.sort();
     addresses
 }

@@ -12,7 +12,7 @@ mod task;
 mod tls;
 mod upload;
 
-pub(crate) use affinity::Client;
+pub(crate) use affinity::ClientIdentity;
 pub(crate) use balancer::{Balancer, Choice};
 pub(crate) use ready::ReadyTasks;
 pub(crate) use send::{Delivery, deliver};

@@ -14,10 +14,10 @@ use http::header::{
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use parking_lot::{Mutex, MutexGuard};
-use skep_replay::{Outcome, Route, RouteKey, Sample, Verifier};
+use skep_replay::{HttpOutcome, HttpRoute, RouteKey, Sample, Verifier};
 use tokio::time::Instant;
 
-use super::affinity::Client;
+use super::affinity::ClientIdentity;
 use super::upload::Upload;
 use crate::rules::headers::{media_type, unshare};
 
@@ -31,12 +31,12 @@ const REPLAY_HEADER: &str = "skep-replay";
 pub(super) struct Observed<'a> {
     pub(super) method: &'a Method,
     pub(super) path: &'a str,
-    pub(super) client: Client,
+    pub(super) client: ClientIdentity,
 }
 
 impl Observed<'_> {
-    fn route(self) -> Route {
-        Route::new(self.method.as_str(), self.path)
+    fn route(self) -> HttpRoute {
+        HttpRoute::new(self.method.as_str(), self.path)
     }
 
     fn key(self) -> u64 {
@@ -82,7 +82,7 @@ impl Observer {
         }
     }
 
-    pub(super) fn record_failure(&self, request: Observed<'_>, outcome: Outcome) {
+    pub(super) fn record_failure(&self, request: Observed<'_>, outcome: HttpOutcome) {
         let mut verifier = self.verifier();
         self.slot(request.key()).store(0, Relaxed);
         verifier.record_failure(&request.route(), request.client.address, outcome, self.now());
@@ -106,7 +106,7 @@ impl Observer {
 pub(super) fn sample<B>(
     request: Request<Upload>,
     response: &Response<B>,
-    client: Client,
+    client: ClientIdentity,
     latency: Duration,
 ) -> Option<Sample<Parts>> {
     let (mut head, body) = request.into_parts();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_replay::{FailingRoute, Report, Subject};
+use skep_replay::{FailingRoute, ReplaySubject, Report};
 use tokio::sync::Notify;
 
 use super::balancer::Balancer;
@@ -61,7 +61,7 @@ impl ReadyTasks {
 
     /// The comparisons and the failing routes of all services.
     pub(crate) fn verification(&self) -> Verification {
-        let mut merged = BTreeMap::<(Subject, &str), Report>::new();
+        let mut merged = BTreeMap::<(ReplaySubject, &str), Report>::new();
         let mut failing_routes: Vec<(String, FailingRoute)> = Vec::new();
         for (name, balancer) in &self.balancers {
             let (service, verifier) = (service_of(name), balancer.observer.verifier());

@@ -9,7 +9,7 @@ use http::{Request, Version};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
-use skep_replay::{Outcome, ROUND_INTERVAL, Replay};
+use skep_replay::{HttpOutcome, ROUND_INTERVAL, Replay};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -56,7 +56,7 @@ async fn send_to_both(balancer: &Balancer, replay: &Replay<Parts>) {
     balancer.observer.verifier().record_replay(replay, outcome, reference, balancer.observer.now());
 }
 
-async fn send(balancer: &Balancer, task_id: &str, head: &Parts, limit: Duration) -> Outcome {
+async fn send(balancer: &Balancer, task_id: &str, head: &Parts, limit: Duration) -> HttpOutcome {
     let deadline = Instant::now() + limit;
     let exchange = async {
         let (task, request) = (balancer.task(task_id)?, Request::from_parts(head.clone(), Upload::empty()));
@@ -68,7 +68,7 @@ async fn send(balancer: &Balancer, task_id: &str, head: &Parts, limit: Duration)
         timeout_at(deadline, discard(response.into_body())).await.ok()?.ok()?;
         Some(status)
     };
-    exchange.await.map_or(Outcome::NoResponse, Outcome::Status)
+    exchange.await.map_or(HttpOutcome::NoResponse, HttpOutcome::Status)
 }
 
 async fn discard(mut body: Incoming) -> hyper::Result<()> {

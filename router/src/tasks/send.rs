@@ -12,7 +12,7 @@ use std::time::Duration;
 use http::header::{CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body, Incoming};
-use skep_replay::Outcome;
+use skep_replay::HttpOutcome;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::balancer::{Balancer, Choice};
@@ -72,7 +72,7 @@ impl Unanswered<'_> {
     fn count_if_late(&mut self, limit: Duration) {
         if self.may_be_late && self.since.elapsed() >= limit {
             self.may_be_late = false;
-            self.how.record_failure(Outcome::NoResponse);
+            self.how.record_failure(HttpOutcome::NoResponse);
         }
     }
 }
@@ -99,11 +99,11 @@ impl Delivery<'_> {
             let mut lease = match first.take().or_else(|| self.balancer.lease(self.choice, &failed)) {
                 Some(lease) => lease,
                 None if has_failed_handshake => {
-                    self.record_failure(Outcome::NoResponse);
+                    self.record_failure(HttpOutcome::NoResponse);
                     break;
                 }
                 None => {
-                    self.record_failure(Outcome::NoResponse);
+                    self.record_failure(HttpOutcome::NoResponse);
                     // A task that has got the request must not get it again.
                     let lease = Box::pin(self.balancer.wait_in_queue(self.choice, &failed)).await;
                     lease
@@ -164,7 +164,7 @@ impl Delivery<'_> {
             sent += usize::from(unsent.is_none());
             let next = unsent.or(copy);
             if is_new || next.is_none() {
-                self.record_failure(Outcome::NoResponse);
+                self.record_failure(HttpOutcome::NoResponse);
                 self.balancer.suspect(&lease.task, self.observed());
                 failed.push(lease.task.address);
             }
@@ -210,7 +210,7 @@ impl Delivery<'_> {
         self.balancer.end_outage(lease);
         let status = response.status();
         if status.is_server_error() {
-            self.record_failure(Outcome::Status(status.as_u16()));
+            self.record_failure(HttpOutcome::Status(status.as_u16()));
             self.balancer.suspect(&lease.task, self.observed());
         } else if !status.is_client_error() {
             self.balancer.observer.record_success(self.observed(), || {
@@ -220,7 +220,7 @@ impl Delivery<'_> {
         }
     }
 
-    fn record_failure(&self, outcome: Outcome) {
+    fn record_failure(&self, outcome: HttpOutcome) {
         self.balancer.observer.record_failure(self.observed(), outcome);
     }
 
@@ -246,7 +246,8 @@ impl Delivery<'_> {
         link
     }
 
-    /// Runs while a response is late. Returns `Ok` if another task should answer: this one is ejected, or its node is gone.
+    /// Runs while a response is late. Returns `Ok` if another task should answer: this one is ejected, or its node is
+    /// gone.
     async fn watch(
         &self,
         task: &ReadyTask,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use skep_net_testkit::{DEADLINE, eventually};
-use skep_replay::Subject;
+use skep_replay::ReplaySubject;
 use tokio::io::AsyncReadExt;
 
 use super::http2::{HEADERS, WHOLE, frame, next, opening};
@@ -174,7 +174,7 @@ async fn a_failed_handshake_is_not_queued_and_ejects_a_task_only_beside_a_workin
         has(&rig.ask(get("mixed", "")).await?, "good: ");
         let reports = rig.server.verification().reports.into_iter();
         let ejected: Vec<_> = reports.map(|(site, report)| (site, report.subject)).collect();
-        ensure!(ejected == [("3".into(), Subject::Task(strict.to_string()))], "{ejected:?}");
+        ensure!(ejected == [("3".into(), ReplaySubject::Task(strict.to_string()))], "{ejected:?}");
         Ok(())
     })
     .await

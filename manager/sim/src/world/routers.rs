@@ -1,5 +1,5 @@
-//! The clients of host names, and the routers that verify tasks with their requests. Models `router/src/tasks/`, and runs
-//! the real [`Verifier`]. All routers with clients see the same, so they share one for each service.
+//! The clients of host names, and the routers that verify tasks with their requests. Models `router/src/tasks/`, and
+//! runs the real [`Verifier`]. All routers with clients see the same, so they share one for each service.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,7 +12,7 @@ use skep_proto::id::NetworkId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{ReplayReport, RequestFault, Task, TrafficState};
-use skep_replay::{Outcome, Report, Role, Route, Sample, Subject, Verifier};
+use skep_replay::{HttpOutcome, HttpRoute, ReplaySubject, Report, Role, Sample, Verifier};
 
 use super::TaskProcess;
 use crate::managers::{INGRESS, Log};
@@ -135,17 +135,17 @@ impl Routers {
         }
     }
 
-    fn outcome(&self, process: Option<&TaskProcess>, now: UnixTime) -> Outcome {
+    fn outcome(&self, process: Option<&TaskProcess>, now: UnixTime) -> HttpOutcome {
         match process.filter(|process| process.runs()) {
-            Some(process) if self.failing_for(process, now).is_some() => Outcome::Status(500),
-            Some(_) => Outcome::Status(200),
-            None => Outcome::NoResponse,
+            Some(process) if self.failing_for(process, now).is_some() => HttpOutcome::Status(500),
+            Some(_) => HttpOutcome::Status(200),
+            None => HttpOutcome::NoResponse,
         }
     }
 
     /// Lets clients send their requests, and the verifier its replays.
     fn serve(&self, service_id: &str, verifier: &mut Verifier<()>, processes: &[TaskProcess], now: UnixTime) {
-        let (time, route) = (now.since(UnixTime::EPOCH), Route::new("GET", "/"));
+        let (time, route) = (now.since(UnixTime::EPOCH), HttpRoute::new("GET", "/"));
         let targets: Vec<_> = self.targets_of(service_id, processes).collect();
         let rank = |(process, state): &(&TaskProcess, TrafficState)| (*state, verifier.is_ejected(&process.task().id));
         let best = targets.iter().map(rank).min();
@@ -154,7 +154,7 @@ impl Routers {
             serving.map(|(process, _)| *process).partition(|process| self.failing_for(process, now).is_some());
         for process in failing {
             for _ in 0..RequestFault::ENOUGH_FAILURES {
-                verifier.record_failure(&route, CLIENT, Outcome::Status(500), time);
+                verifier.record_failure(&route, CLIENT, HttpOutcome::Status(500), time);
             }
             verifier.suspect(&process.task().id, &route, time);
         }
@@ -178,7 +178,7 @@ impl Routers {
             for report in verifier.reports() {
                 if has_clients {
                     reports.push(report.to_message(service_id));
-                } else if matches!(report.subject, Subject::Service(_)) {
+                } else if matches!(report.subject, ReplaySubject::Service(_)) {
                     let empty = Report { routes: 0, is_running: false, regression: None, ..report };
                     reports.push(empty.to_message(service_id));
                 }
