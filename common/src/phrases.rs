@@ -98,6 +98,9 @@ impl NodeProblem {
     }
 }
 
+/// Ends the error about a response that verification has refused.
+pub const NO_VERIFY_HINT: &str = "if that is intended, deploy with --no-verify";
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -121,6 +124,3 @@ mod tests {
         assert_eq!(NodeProblem::of_message("its daemon is not running"), None);
     }
 }
-
-/// Ends the error about a response that verification has refused.
-pub const NO_VERIFY_HINT: &str = "if that is intended, deploy with --no-verify";

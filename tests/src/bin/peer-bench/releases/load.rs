@@ -175,7 +175,10 @@ impl Load<'_> {
                 10 => self.count(client, 200, "POST", "/comments"),
                 _ => get("/page"),
             },
-            Traffic::LoggedIn if number.is_multiple_of(2) => return self.visit_account(client),
+            Traffic::LoggedIn if number.is_multiple_of(2) => {
+                self.visit_account(client);
+                None
+            }
             Traffic::LoggedIn => get(page),
             Traffic::Links => {
                 let home = get("/").unwrap_or_default();
