@@ -572,9 +572,9 @@ impl<'a> Timeline<'a> {
             process.started < *since || task.is_some_and(|task| task.restarts_verified_task())
         };
         let has_served = |process: &TaskProcess| {
-            process
-                .serves_from()
-                .is_some_and(|from| process.serves(from + config.monitor()) && from + config.monitor() <= self.view.now)
+            let monitored_until = process.serves_from().map(|from| from + config.monitor());
+            monitored_until
+                .is_some_and(|until| until <= self.view.now && (process.runs() || process.has_ended_after(until)))
         };
         let follows_canary = has_automatic_pace(service)
             && config.monitor() == DEFAULT_MONITOR
