@@ -148,7 +148,9 @@ fn check_requests(service: &Service, is_shown: bool, view: ClusterView<'_>, comp
         if has_route && has_clients(view) && !failing.contains(&false) {
             // Routers report a route only after it has failed for some time.
             let is_recent = |task: &Task| task.meta().updated_at() + 2 * RequestFault::DELAY > view.now;
-            let has_changed = view.state.tasks_of_service(service.id()).any(|task| is_recent(task));
+            let targets = routers.targets_of(&service.id, &view.world.processes);
+            let mut tasks = targets.filter_map(|(process, _)| view.state.task(process.task().id()));
+            let has_changed = tasks.all(|task| is_recent(&task));
             let exemption = comparison.exemption.or(has_changed.then_some(Exemption::Recent));
             let mut comparison = Comparison { exemption, findings: comparison.findings };
             comparison.require_shown(is_shown, format_args!("all requests of {name} fail"));

@@ -404,7 +404,8 @@ impl<'a> Timeline<'a> {
         }
         let Some(mut deadline) = self.deadline(turns) else { return };
         let is_routed = |pid: &usize| self.view.world.processes[*pid].workload.is_routed();
-        if turns >= self.change.slots && self.change.old.iter().any(is_routed) {
+        let starts_first = self.change.config.order() == UpdateOrder::StartFirst;
+        if starts_first && turns >= self.change.slots && self.change.old.iter().any(is_routed) {
             deadline = deadline + RETIREMENT_TIME;
         }
         let was_killed = |process: &TaskProcess| process.has_ended_as(End::Killed) && process.has_ended_after(*since);
