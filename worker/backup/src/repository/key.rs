@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use rustic_core::repofile::{KeyFile, MasterKey};
 
 use super::invalid;
-use super::store::{FileKind, FileStore};
+use super::store::{CONFIG, FileKind, FileStore};
 
 /// Size of the nonce at the beginning of encrypted content, in bytes.
 const NONCE: usize = 16;
@@ -45,9 +45,11 @@ impl Cipher {
     }
 }
 
-/// Finds the key that a password gives access to. Key files are not authenticated, and the library accepts any cost in
-/// them.
-pub(super) fn unlock(store: &dyn FileStore, target: &str, password: &str) -> io::Result<MasterKey> {
+/// Finds the key that a password gives access to, and that decrypts `config`, the content of the file [`CONFIG`].
+///
+/// A password can also open the key file of a program that lost the race to create the repository. Key files are not
+/// authenticated, and the library accepts any cost in them.
+pub(super) fn unlock(store: &dyn FileStore, config: &[u8], target: &str, password: &str) -> io::Result<MasterKey> {
     // Backups with the same schedule derive their keys one after the other, so that the memory does not add up.
     static DERIVATION: Mutex<()> = Mutex::new(());
     let mut refusal = format!("wrong password for {target}");
@@ -59,11 +61,13 @@ pub(super) fn unlock(store: &dyn FileStore, target: &str, password: &str) -> io:
             continue;
         };
         let _turn = DERIVATION.lock();
-        if let Ok(found) = file.key_from_password(&password) {
-            let mut key = MasterKey::new();
-            (key.encrypt, key.mac.k, key.mac.r) = found.to_keys();
+        let Ok(found) = file.key_from_password(&password) else { continue };
+        let mut key = MasterKey::new();
+        (key.encrypt, key.mac.k, key.mac.r) = found.to_keys();
+        if Cipher::new(&key)?.open(config).is_some() {
             return Ok(key);
         }
+        refusal = format!("the file {CONFIG} of {target} is damaged: no key with this password decrypts it");
     }
     Err(invalid(refusal))
 }

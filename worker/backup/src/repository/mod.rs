@@ -190,8 +190,8 @@ impl Repository {
         let store = file_store(location, context.stop.clone())?;
         let backend = Arc::new(Backend::new(store, target, context));
         for _ in 0..CREATE_ATTEMPTS {
-            let key = if backend.store.read(CONFIG)?.is_some() {
-                key::unlock(&*backend.store, target, password)?
+            let key = if let Some(config) = backend.store.read(CONFIG)? {
+                key::unlock(&*backend.store, &config, target, password)?
             } else if !create {
                 let message = format!("{target} is no repository: nothing was backed up there");
                 return Err(io::Error::new(io::ErrorKind::NotFound, message));

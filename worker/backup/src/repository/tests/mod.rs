@@ -296,6 +296,19 @@ fn nodes_with_the_same_schedule_create_one_repository_and_lost_files_are_stored_
 }
 
 #[test]
+fn the_key_of_a_node_that_lost_the_race_to_create_a_repository_is_ignored() {
+    let places = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let keys = places.each_ref().map(|place| files(&open(place.path(), true).unwrap(), FileKind::Key).remove(0));
+    // Whichever key is tried first, it is the wrong one for one of the repositories.
+    for (own, other) in [(0, 1), (1, 0)] {
+        fs::copy(places[other].path().join(&keys[other]), places[own].path().join(&keys[other])).unwrap();
+    }
+    for place in &places {
+        open(place.path(), false).unwrap().library().unwrap();
+    }
+}
+
+#[test]
 fn each_lost_pack_file_is_stored_again() {
     let (temp, source, target) = directories();
     fs::create_dir(source.join("inner")).unwrap();
