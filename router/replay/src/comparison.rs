@@ -171,6 +171,8 @@ impl<R> Comparison<R> {
             HttpOutcome::NoResponse | HttpOutcome::Status(500..) => true,
             // A script with another hash is gone by design, and a redirect may lead to a login.
             HttpOutcome::Status(404) => check.sample.is_page || check.is_home_page(route),
+            // So nginx answers for an empty directory. With credentials, the canary may only lack the session.
+            HttpOutcome::Status(403) => check.sample.is_plain && (check.sample.is_page || route.is_home_page()),
             HttpOutcome::Status(_) => false,
         };
         check.successes = if has_failed { 0 } else { check.successes + 1 };
@@ -257,7 +259,7 @@ impl<R> Check<R> {
     }
 
     fn is_missing(&self) -> bool {
-        self.statuses[0] == 404
+        matches!(self.statuses[0], 403 | 404)
     }
 
     fn interval(&self) -> Option<Duration> {

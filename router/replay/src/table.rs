@@ -32,7 +32,7 @@ pub struct Sample<R> {
     pub request: R,
     /// Who has sent it.
     pub client: IpAddr,
-    /// Whether the response was HTML.
+    /// Whether it is for a page or an endpoint of an API. A file, such as a script, may get a new name in each release.
     pub is_page: bool,
     /// Whether it has no query and no credentials, so that its response is not that of one client.
     pub is_plain: bool,

@@ -130,7 +130,9 @@ pub(super) fn sample<B>(
     // Copies, so that the sample does not keep the buffer of its connection.
     unshare(&mut head.headers);
     head.uri = target.parse().ok()?;
-    let is_page = is_html(response.headers());
+    let is_file = head.uri.path().rsplit('/').next().is_some_and(|name| name.contains('.'));
+    let is_json = media_type(response.headers()).ends_with("json");
+    let is_page = is_html(response.headers()) || (is_json && !is_file);
     let has_credentials = head.headers.contains_key(COOKIE) || head.headers.contains_key(AUTHORIZATION);
     let is_plain = !has_credentials && head.uri.query().is_none();
     Some(Sample { request: head, client: client.address, is_page, is_plain, latency })

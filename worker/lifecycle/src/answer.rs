@@ -14,7 +14,7 @@ pub enum Answer {
     Good(u16),
     /// No page, but a response to a call of gRPC.
     OnlyGrpc,
-    /// This status: 400, 404, or one from 500.
+    /// This status: 400, 403, 404, or one from 500.
     Error(u16),
     /// No page without TLS, although routers are to connect without it.
     OnlyTls,
@@ -28,7 +28,7 @@ pub type Answers = BTreeMap<Option<u16>, Answer>;
 impl Answer {
     /// The answer for a status of HTTP.
     pub fn of_status(status: u16) -> Self {
-        if matches!(status, 400 | 404 | 500..) { Self::Error(status) } else { Self::Good(status) }
+        if matches!(status, 400 | 403 | 404 | 500..) { Self::Error(status) } else { Self::Good(status) }
     }
 
     /// Whether it needs no comparison with the former version.
