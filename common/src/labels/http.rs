@@ -416,4 +416,10 @@ mod tests {
         }
         assert!(Verifier::parse("http://169.254.169.254/").is_err());
     }
+
+    #[test]
+    fn an_internationalised_name_is_refused_with_its_punycode_form() {
+        let error = format!("{:?}", HttpAddress::parse("Bücher.test/shop"));
+        assert!(error.contains("xn--bcher-kva.test"), "{error}");
+    }
 }

@@ -69,6 +69,7 @@ fn each_port_of_a_task_is_probed_and_tried_out_also_when_a_release_turns_on_tls(
     let with_tls = format!(r#"{NAMES}, skep.http.task-tls: "true""#);
     http_client.under_load("console.test", 0, || {
         refused(&cluster, "n1", &deploy(&with_tls, "http", "9001", "200")?, "but a request over TLS")?;
+        refused(&cluster, "n1", &deploy(NAMES, "https", "9001", "200")?, "set the label skep.http.task-tls=true")?;
         skep(&cluster, "n1", &deploy(&with_tls, "https", "9001", "200")?)?;
         refused(&cluster, "n1", &deploy(&with_tls, "https", "9002", "200")?, "ports 9000, 9001 of its routes")
     })?;
