@@ -42,4 +42,4 @@ pub use control::process::{COMMAND, USER, run};
 pub use control::supervisor::{Error, Places, Wanted, stop, supervise};
 pub use skep_resolver::Host;
 pub use tasks::task_connector;
-pub use traffic::{LATENCY_BOUNDS, Traffic, TrafficTotals};
+pub use traffic::{LATENCY_BOUNDS, ServiceTraffic, Traffic, TrafficTotals};

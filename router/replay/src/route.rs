@@ -11,6 +11,8 @@ const MAX_SEGMENTS: usize = 6;
 const MAX_SEGMENT_BYTES: usize = 31;
 /// From this length on, a segment with a digit is a hash, a date or a token. Shorter ones are names such as `oauth2`.
 const MIN_ID_BYTES: usize = 8;
+/// More than the longest route with a standard method has.
+const MAX_ROUTE_BYTES: usize = 256;
 const ID: &str = "{id}";
 
 /// A route, such as `GET /orders/{id}`.
@@ -35,6 +37,12 @@ impl HttpRoute {
         &self.0
     }
 
+    /// Whether it is short, and needs no escaping in a terminal or in a label of a metric.
+    pub fn is_printable(&self) -> bool {
+        let is_printable = |byte: u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
+        self.0.len() <= MAX_ROUTE_BYTES && self.0.bytes().all(is_printable)
+    }
+
     pub(crate) fn is_home_page(&self) -> bool {
         self.0 == "GET /"
     }
@@ -47,7 +55,7 @@ impl fmt::Display for HttpRoute {
 }
 
 /// The hash of a [`HttpRoute`]. Unlike that, it needs no allocation, so it can be computed for each request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteKey(pub u64);
 
 impl RouteKey {

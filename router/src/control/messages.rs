@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{RouterConfig, Verification};
-use crate::traffic::Traffic;
+use crate::traffic::{RouteTraffic, Traffic};
 
 /// The longest order in bytes: enough for 50,000 certificates.
 pub(super) const MAX_ORDER: u32 = 256 << 20;
@@ -47,6 +47,8 @@ pub(super) struct Answer {
     pub(super) unusable: Vec<String>,
     /// The requests since the last answer, by service.
     pub(super) traffic: BTreeMap<String, Traffic>,
+    /// The same by route.
+    pub(super) route_traffic: Vec<RouteTraffic>,
     /// What the requests and their replays show.
     pub(super) verification: Verification,
     /// Why the order was not carried out.

@@ -111,8 +111,8 @@ async fn serve_daemon(mut connection: Connection, server: &mut HttpServer) -> io
                 return Ok(());
             }
         }
-        (answer.busy, answer.traffic) = (server.busy(), server.take_traffic());
-        answer.verification = server.verification();
+        (answer.busy, answer.verification) = (server.busy(), server.verification());
+        (answer.traffic, answer.route_traffic) = (server.traffic().take_services(), server.traffic().take_routes());
         connection.send(&answer, &attached).await?;
     }
 }

@@ -399,7 +399,7 @@ impl RouterProcess {
         (self.busy, self.verification) = (answer.busy, answer.verification);
         // The first answer has all requests of the time without a daemon, which would look like a peak.
         if std::mem::replace(&mut self.has_answered, true) {
-            self.traffic.add(answer.traffic);
+            self.traffic.add(answer.traffic, answer.route_traffic, std::time::Instant::now());
         }
         answer.failure.map_or(Ok(fds), |why| Err(Error::Refused(why)))
     }

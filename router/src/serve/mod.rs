@@ -36,7 +36,7 @@ use crate::config::{RouterConfig, Site, Verification};
 use crate::limits::Limits;
 use crate::rules::routes::Routes;
 use crate::tasks::{ReadyTasks, replay};
-use crate::traffic::Traffic;
+use crate::traffic::Unreported;
 
 /// A router without its connection to the daemon. Dropping it closes all connections.
 pub(crate) struct HttpServer {
@@ -119,9 +119,8 @@ impl HttpServer {
         self.ready.lock().verification()
     }
 
-    /// The requests since the last call, by service.
-    pub(crate) fn take_traffic(&self) -> BTreeMap<String, Traffic> {
-        self.state.traffic.take()
+    pub(crate) fn traffic(&self) -> &Unreported {
+        &self.state.traffic
     }
 
     pub(crate) fn listeners(&self) -> impl Iterator<Item = &TcpListener> {

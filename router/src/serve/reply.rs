@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
-use http::{HeaderValue, Response, StatusCode};
+use http::uri::PathAndQuery;
+use http::{HeaderValue, Method, Response, StatusCode};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 
@@ -28,6 +29,8 @@ pub(super) struct OpenRequest {
     is_answered: bool,
     /// The name of the service that it is for.
     pub(super) service: Option<Arc<str>>,
+    /// Its method and target, from the time at which it has a service until it is counted.
+    pub(super) route: Option<(Method, PathAndQuery)>,
     /// The cookies that forward authentication has set.
     pub(super) cookies: Vec<HeaderValue>,
     pub(super) share: Option<Share>,
@@ -45,6 +48,7 @@ impl OpenRequest {
             is_unread: false,
             is_answered: false,
             service: None,
+            route: None,
             cookies: Vec::new(),
             share: None,
             line: None,

@@ -28,6 +28,7 @@ use crate::rules::headers::{self, Provenance, Sender, has_item, items, media_typ
 use crate::rules::rejection::Rejection;
 use crate::rules::{etag, preflight, upgrade};
 use crate::tasks::{Balancer, Choice, ClientIdentity, Delivery, Lease, Upload, deliver};
+use crate::traffic::CountedRequest;
 
 /// How long, and how much of the body, a refused HTTP/2 request is still read: more than a client sends before it has
 /// the response.
@@ -109,7 +110,9 @@ pub(super) fn answer(
             response.headers_mut().insert(CONTENT_LENGTH, length.into());
         }
         let service = open.service.as_deref().map(service_of).unwrap_or_default();
-        client.state.traffic.count(client.thread, service, response.status(), began.elapsed());
+        let (route, status) = (open.route.take(), response.status());
+        let counted = CountedRequest { service, route: route.as_ref(), status, waited: began.elapsed() };
+        client.state.traffic.count(client.thread, &counted);
         if let Some(line) = &mut open.line {
             line.status = response.status().as_u16();
         }
@@ -218,7 +221,9 @@ impl ClientConnection {
             return Err(Rejection::Upgrade);
         }
         // Clients without the password must not be able to scale the service.
-        open.service = (!is_anonymous_preflight).then_some(service);
+        if !is_anonymous_preflight {
+            (open.service, open.route) = (Some(service), Some((head.method.clone(), passage.target.clone())));
+        }
         let preferred = sticky.then(|| headers::cookie(&head.headers, &balancer.cookie)).flatten().map(Vec::from);
         let client = ClientIdentity::new(from.client, &head.headers);
         let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), client };

@@ -206,7 +206,7 @@ async fn a_preflight_needs_no_password_and_reveals_only_its_answer() -> Result<(
     wire.send("HTTP/1.1 200 OK\r\nAccess-Control-Allow-Origin: *\r\nSet-Cookie: a\r\nContent-Length: 6\r\n\r\nsecret")
         .await?;
     has(&client.message().await?, "1.1 200|access-control-allow-origin: *|!cookie|!secret");
-    assert!(!rig.server.take_traffic().contains_key("0"), "anonymous requests are no load of the service");
+    assert!(!rig.server.traffic().take_services().contains_key("0"), "anonymous requests are no load of the service");
     Ok(())
 }
 

@@ -20,7 +20,7 @@ use crate::extract::{Query, Viewer};
 use crate::metrics::MetricsSource;
 use crate::need::Need;
 use crate::queries::ALL;
-use crate::view::chart::{self, Timeline, Unit};
+use crate::view::chart::{self, Timeline, Unit, sparkline};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::parts::{Tone, ago, empty, output, part, section, section_with, sentence, table};
@@ -65,6 +65,7 @@ pub(crate) async fn show(
             tasks::table(&shown, std::slice::from_ref(&service), &nodes, &health)
         }))
         (section_with("Usage of all tasks", range.chooser(), metrics.charts(|history| charts(&service, history, known, has_route))))
+        @if let Some(history) = metrics.history().filter(|_| has_route) { (route_table(history, &name)) }
         @match &failures {
             Ok(all) if all.is_empty() => {}
             Ok(all) => (section("Last failures", failure_list(all))),
@@ -123,6 +124,22 @@ fn charts(service: &Service, history: &History, revisions: &[Revision], has_rout
         (timeline.chart("Received", Unit::BytesPerSecond, &used.received, None))
         (timeline.chart("Sent", Unit::BytesPerSecond, &used.sent, None))
     } }
+}
+
+/// The routes in the range of the charts. The API puts the failing ones first.
+fn route_table(history: &History, service: &str) -> Markup {
+    let own = history.services.iter().find(|one| one.name == service);
+    let routes = own.map(|own| own.routes.as_slice()).unwrap_or_default();
+    let rows = html! { @for route in routes { tr {
+        @let per_request = |series: &Series| series.sum() / route.requests.sum().max(f32::MIN_POSITIVE);
+        th scope="row" { (route.name) }
+        td.number.wide { (sparkline(Unit::PerSecond, &route.requests)) }
+        td.number { (Unit::Percent.format(per_request(&route.client_errors) * 100.0)) }
+        td.number.errors[route.errors.sum() > 0.0] { (Unit::Percent.format(per_request(&route.errors) * 100.0)) }
+        td.number.wide { (Unit::Seconds.format(per_request(&route.waiting))) }
+    } } };
+    let headings = ["Route", "~Requests#", "4xx#", "5xx#", "~Mean latency#"];
+    html! { @if !routes.is_empty() { (section("Routes", table(&headings, rows))) } }
 }
 
 fn failure_list(failures: &[TaskFailure]) -> Markup {

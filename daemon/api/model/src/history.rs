@@ -5,6 +5,8 @@ use utoipa::{IntoParams, ToSchema};
 
 /// The most points of a series: an hour in the finest resolution.
 pub const MAX_POINTS: u32 = 360;
+/// The most routes of a service in a history.
+pub const MAX_ROUTES: usize = 50;
 
 /// The query of `GET /history`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
@@ -15,7 +17,7 @@ pub struct HistoryQuery {
     pub range: u32,
     /// The most points of a series: 1 to 360. The default is 60.
     pub points: u32,
-    /// The name of the only service in the answer. Empty: all services.
+    /// The name of the only service in the answer, which then has its routes. Empty: all services.
     pub service: String,
     /// The id or host name of the only node that is asked. Empty: all nodes.
     pub node: String,
@@ -97,6 +99,9 @@ pub struct ServiceHistory {
     pub errors: Series,
     /// Seconds per second that these requests have waited for their status. See [`Self::latency`].
     pub waiting: Series,
+    /// Up to 50 routes: those with the most errors first, then the most used. Only if the query names the service.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<RouteHistory>,
 }
 
 impl ServiceHistory {
@@ -107,6 +112,31 @@ impl ServiceHistory {
         };
         Series(self.waiting.0.iter().zip(&self.requests.0).map(mean).collect())
     }
+
+    /// Sorts and limits [`Self::routes`].
+    pub fn rank_routes(&mut self) {
+        self.routes.sort_by(|a, b| {
+            let by_errors = b.errors.sum().total_cmp(&a.errors.sum());
+            by_errors.then_with(|| b.requests.sum().total_cmp(&a.requests.sum())).then_with(|| a.name.cmp(&b.name))
+        });
+        self.routes.truncate(MAX_ROUTES);
+    }
+}
+
+/// The requests of one route at all routers together.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RouteHistory {
+    /// The method, and the path with its ids collapsed, such as `GET /orders/{id}`.
+    pub name: String,
+    /// Requests per second.
+    pub requests: Series,
+    /// Those with a status from 400 to 499.
+    pub client_errors: Series,
+    /// Those with a status from 500.
+    pub errors: Series,
+    /// Seconds per second that the requests have waited for their status.
+    pub waiting: Series,
 }
 
 /// One value for each period. `null`: no node has measured then.
@@ -122,6 +152,11 @@ impl Series {
     /// The value of the newest period, or of the one before it while the newest is not measured yet.
     pub fn current(&self) -> Option<f32> {
         self.0.iter().rev().take(2).find_map(|value| *value)
+    }
+
+    /// The sum of the measured values.
+    pub fn sum(&self) -> f32 {
+        self.values().sum()
     }
 
     /// Adds a series of the same periods.

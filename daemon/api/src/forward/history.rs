@@ -8,7 +8,7 @@ use axum::extract::Request;
 use futures::{StreamExt as _, stream};
 use http::Uri;
 use skep_metrics::Window;
-use skep_model::history::{History, HistoryQuery, NodeHistory, Series, ServiceHistory};
+use skep_model::history::{History, HistoryQuery, MAX_ROUTES, NodeHistory, RouteHistory, Series, ServiceHistory};
 
 use super::answer::invalid;
 use super::connection::{document, get};
@@ -25,6 +25,7 @@ const MAX_PARALLEL: usize = 32;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The most services in the answer of a node.
 const MAX_SERVICES: usize = 1000;
+const MAX_ROUTE_BYTES: usize = 256;
 
 /// Why the metrics of a node are missing.
 #[derive(Debug, thiserror::Error)]
@@ -60,6 +61,7 @@ pub(super) async fn of_nodes(forwarder: &Forwarder, nodes: Vec<EngineNode>, uri:
     }
     all.nodes.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     all.missing.sort();
+    services.values_mut().for_each(ServiceHistory::rank_routes);
     Ok(History { services: services.into_values().collect(), ..all })
 }
 
@@ -95,7 +97,9 @@ fn checked(node: &EngineNode, window: Window, history: History) -> Option<(NodeH
     let [mut own]: [NodeHistory; 1] = nodes.try_into().ok()?;
     let is_valid = (start, step) == (window.start, window.step)
         && services.len() <= MAX_SERVICES
-        && services.iter().all(|service| is_name(&service.name));
+        && services.iter().all(|service| is_name(&service.name))
+        && services.iter().map(|service| service.routes.len()).sum::<usize>() <= MAX_ROUTES
+        && services.iter().flat_map(|service| &service.routes).all(|route| is_route(&route.name));
     let NodeHistory { id, name, cpu, cpus, memory, memory_total, disk, disk_total, received, sent } = &mut own;
     (*id, *name) = (node.id.to_string(), node.name.clone());
     let limit = |value: &mut f32| *value = value.clamp(0.0, MAX_AMOUNT as f32);
@@ -109,16 +113,37 @@ fn checked(node: &EngineNode, window: Window, history: History) -> Option<(NodeH
     is_valid.then_some((own, services))
 }
 
-fn all_series(service: &mut ServiceHistory) -> [&mut Series; 8] {
-    let ServiceHistory { name: _, tasks, cpu, memory, received, sent, requests, errors, waiting } = service;
-    [tasks, cpu, memory, received, sent, requests, errors, waiting]
+fn is_route(name: &str) -> bool {
+    name.len() <= MAX_ROUTE_BYTES && name.bytes().all(|byte| matches!(byte, b' '..=b'~'))
+}
+
+/// The series of the service itself, and then those of its routes.
+fn all_series(service: &mut ServiceHistory) -> impl Iterator<Item = &mut Series> {
+    let ServiceHistory { name: _, tasks, cpu, memory, received, sent, requests, errors, waiting, routes } = service;
+    let own = [tasks, cpu, memory, received, sent, requests, errors, waiting];
+    own.into_iter().chain(routes.iter_mut().flat_map(route_series))
+}
+
+fn route_series(route: &mut RouteHistory) -> [&mut Series; 4] {
+    let RouteHistory { name: _, requests, client_errors, errors, waiting } = route;
+    [requests, client_errors, errors, waiting]
 }
 
 fn add(sum: &mut ServiceHistory, mut other: ServiceHistory) {
-    for (sum, series) in all_series(sum).into_iter().zip(all_series(&mut other)) {
+    for route in std::mem::take(&mut other.routes) {
+        add_route(&mut sum.routes, route);
+    }
+    for (sum, series) in all_series(sum).zip(all_series(&mut other)) {
         sum.add(series);
     }
     sum.name = other.name;
+}
+
+fn add_route(sums: &mut Vec<RouteHistory>, mut route: RouteHistory) {
+    let Some(known) = sums.iter_mut().find(|known| known.name == route.name) else { return sums.push(route) };
+    for (sum, series) in route_series(known).into_iter().zip(route_series(&mut route)) {
+        sum.add(series);
+    }
 }
 
 #[cfg(test)]
@@ -134,7 +159,8 @@ mod tests {
         let of_node =
             json!({"Name": "n1", "CPU": [1e300], "Memory": [-1], "Disk": [0], "Received": [0], "Sent": [null]});
         let mut web = ServiceHistory { name: "web".into(), ..ServiceHistory::default() };
-        all_series(&mut web).into_iter().for_each(|series| series.0.push(None));
+        web.routes.push(RouteHistory { name: "GET /".into(), ..RouteHistory::default() });
+        all_series(&mut web).for_each(|series| series.0.push(None));
         let good = json!({"Start": 90, "Step": 10, "Nodes": [of_node], "Services": [web]});
         let (own, _) = checked(&node, window, serde_json::from_value(good.clone())?).unwrap_or_default();
         assert_eq!((own.name.as_str(), own.cpu.0[0], own.memory.0[0]), ("n2", Some(MAX_AMOUNT as f32), Some(0.0)));
@@ -144,6 +170,9 @@ mod tests {
             ("/Nodes/0/Disk", json!([0, 0])),
             ("/Services/0/CPU", json!([])),
             ("/Services/0/Name", json!("a\nb")),
+            ("/Services/0/Routes/0/Name", json!("GET /\u{1b}")),
+            ("/Services/0/Routes/0/Errors", json!([])),
+            ("/Services/0/Routes", json!(vec![&web.routes[0]; MAX_ROUTES + 1])),
             ("/Services", json!(vec![&web; MAX_SERVICES + 1])),
         ] {
             let mut bad = good.clone();

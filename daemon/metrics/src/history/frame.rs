@@ -31,6 +31,8 @@ metrics! {
     ServiceFrame {
         tasks = "1", cpu = "2", memory = "3", received = "4", sent = "5", requests = "6", errors = "7", waiting = "8"
     }
+    /// The requests of a route at this node's router.
+    RouteFrame { requests = "1", client_errors = "2", errors = "3", waiting = "4" }
 }
 
 /// The averages of one period.
@@ -47,33 +49,59 @@ pub(crate) struct Frame {
     /// By name.
     #[prost(btree_map = "string, message", tag = "4")]
     pub(crate) services: BTreeMap<String, ServiceFrame>,
+    /// By [`Self::route_key`].
+    #[prost(btree_map = "string, message", tag = "5")]
+    pub(crate) routes: BTreeMap<String, RouteFrame>,
 }
 
 impl Frame {
-    /// Becomes the average of both. A service that one of them lacks has used nothing in that time.
+    /// The name of a service has no space, so all keys of a service begin with that of the empty route.
+    pub(crate) fn route_key(service: &str, route: &str) -> String {
+        format!("{service} {route}")
+    }
+
+    /// Becomes the average of both. A service or route that one of them lacks has used nothing in that time.
     pub(crate) fn merge(&mut self, other: &Self) {
         self.weight = self.weight.saturating_add(other.weight);
         let share = other.weight as f32 / self.weight.max(1) as f32;
         self.node.approach(&other.node, share);
-        for name in other.services.keys() {
-            if !self.services.contains_key(name) {
-                self.services.insert(name.clone(), ServiceFrame::default());
-            }
-        }
-        for (name, metrics) in &mut self.services {
-            metrics.approach(&other.services.get(name).copied().unwrap_or_default(), share);
-        }
+        merge_each(&mut self.services, &other.services, |own, other| own.approach(other, share));
+        merge_each(&mut self.routes, &other.routes, |own, other| own.approach(other, share));
     }
 
-    /// Removes the services with the least memory and requests until the encoded frame has at most `limit` bytes.
+    /// Removes the least used routes, and then the services with the least memory and requests, until the encoded frame
+    /// has at most `limit` bytes.
     pub(crate) fn shrink_to(&mut self, limit: usize) {
-        // A request per second counts like a megabyte.
-        let size = |metrics: &ServiceFrame| metrics.memory + metrics.requests * 1e6;
+        while self.encoded_len() > limit && !self.routes.is_empty() {
+            // An error counts like a thousand requests.
+            remove_smallest(&mut self.routes, |route| route.requests + route.errors * 1e3);
+        }
         while self.encoded_len() > limit && !self.services.is_empty() {
-            let mut services: Vec<_> = std::mem::take(&mut self.services).into_iter().collect();
-            services.sort_by(|(_, a), (_, b)| size(b).total_cmp(&size(a)));
-            services.truncate(services.len() * 19 / 20);
-            self.services.extend(services);
+            // A request per second counts like a megabyte.
+            remove_smallest(&mut self.services, |service| service.memory + service.requests * 1e6);
         }
     }
+}
+
+fn merge_each<T: Copy + Default>(
+    own: &mut BTreeMap<String, T>,
+    other: &BTreeMap<String, T>,
+    merge: impl Fn(&mut T, &T),
+) {
+    for name in other.keys() {
+        if !own.contains_key(name) {
+            own.insert(name.clone(), T::default());
+        }
+    }
+    for (name, metrics) in own {
+        merge(metrics, &other.get(name).copied().unwrap_or_default());
+    }
+}
+
+/// Removes a twentieth of the entries, and at least one.
+fn remove_smallest<T>(entries: &mut BTreeMap<String, T>, size: impl Fn(&T) -> f32) {
+    let mut sorted: Vec<_> = std::mem::take(entries).into_iter().collect();
+    sorted.sort_by(|(_, a), (_, b)| size(b).total_cmp(&size(a)));
+    sorted.truncate(sorted.len() * 19 / 20);
+    entries.extend(sorted);
 }

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
 
 use skep_proto::time::UnixTime;
-use skep_router::Traffic;
+use skep_router::{ServiceTraffic, Traffic};
 
-use super::frame::{Frame, NodeFrame};
+use super::frame::{Frame, NodeFrame, RouteFrame};
 use crate::reading::{ContainerReading, MachineReading};
 
 /// All counters at one moment.
@@ -17,7 +17,7 @@ pub(crate) struct Counters {
     pub(crate) machine: MachineReading,
     pub(crate) containers: Vec<ContainerReading>,
     /// By service.
-    pub(crate) traffic: BTreeMap<String, Traffic>,
+    pub(crate) traffic: BTreeMap<String, ServiceTraffic>,
 }
 
 /// One measurement, without a start.
@@ -47,16 +47,34 @@ pub(crate) fn between(before: &Counters, now: &Counters) -> Frame {
             sums.sent += sent;
         }
     }
+    let no_traffic = ServiceTraffic::default();
     for (service, new) in now.traffic.iter().filter(|(service, _)| !service.is_empty()) {
-        let old = before.traffic.get(service).copied().unwrap_or_default();
-        if new.requests() > old.requests() {
-            let sums = frame.services.entry(service.clone()).or_default();
-            sums.requests = rate(new.requests(), old.requests());
-            sums.errors = rate(new.errors(), old.errors());
-            sums.waiting = rate(new.waited_us, old.waited_us) / 1e6;
-        }
+        add_requests(&mut frame, service, before.traffic.get(service).unwrap_or(&no_traffic), new, seconds);
     }
     frame
+}
+
+fn add_requests(frame: &mut Frame, service: &str, before: &ServiceTraffic, now: &ServiceTraffic, seconds: f32) {
+    let Some(total) = request_rates(&before.total, &now.total, seconds) else { return };
+    let sums = frame.services.entry(service.to_owned()).or_default();
+    (sums.requests, sums.errors, sums.waiting) = (total.requests, total.errors, total.waiting);
+    for (route, new) in &now.routes {
+        let old = before.routes.get(route).copied().unwrap_or_default();
+        if let Some(rates) = request_rates(&old, new, seconds) {
+            frame.routes.insert(Frame::route_key(service, route), rates);
+        }
+    }
+}
+
+/// `None`: there was no request.
+fn request_rates(before: &Traffic, now: &Traffic, seconds: f32) -> Option<RouteFrame> {
+    let rate = |counter: fn(&Traffic) -> u64| counter(now).saturating_sub(counter(before)) as f32 / seconds;
+    (now.requests() > before.requests()).then(|| RouteFrame {
+        requests: rate(Traffic::requests),
+        client_errors: rate(Traffic::client_errors),
+        errors: rate(Traffic::errors),
+        waiting: rate(|traffic| traffic.waited_us) / 1e6,
+    })
 }
 
 fn node(before: &MachineReading, now: &MachineReading) -> NodeFrame {

@@ -8,10 +8,10 @@ use anyhow::Result;
 use skep_model::history::{History, HistoryQuery};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::LocalContainer;
-use skep_router::Traffic;
+use skep_router::{ServiceTraffic, Traffic};
 
 use super::file::HistoryFile;
-use super::frame::{Frame, ServiceFrame};
+use super::frame::{Frame, RouteFrame, ServiceFrame};
 use super::rates::{self, Counters};
 use super::window::{QueryError, Window};
 use crate::reading::{ContainerReading, MachineReading};
@@ -108,12 +108,16 @@ fn rates_count_only_what_was_used_in_the_period() {
         service: Some(id.to_owned()),
         ..ContainerReading::default()
     };
+    let traffic = |statuses| {
+        let total = Traffic { statuses, ..Traffic::default() };
+        ServiceTraffic { total, routes: [("GET /".to_owned(), total)].into() }
+    };
     let counters = |at: u8, containers: &[(&str, i64, u64)], ticks, statuses| Counters {
         at: began + Duration::from_secs(at.into()),
         time: UnixTime::from_ns(i64::from(at) * second),
         machine: MachineReading { cpus: 2, ticks, ..MachineReading::default() },
         containers: containers.iter().copied().map(container).collect(),
-        traffic: [("steady".to_owned(), Traffic { statuses, ..Traffic::default() })].into(),
+        traffic: [("steady".to_owned(), traffic(statuses))].into(),
     };
     let before = counters(100, &[("steady", 1, 50), ("restarted", 1, 50), ("ended", 1, 9)], [10, 100], [0, 7, 0, 0, 0]);
     let containers = [("steady", 1, 55), ("restarted", 105, 2), ("new", 101, 1), ("missed", 1, 90)];
@@ -121,4 +125,23 @@ fn rates_count_only_what_was_used_in_the_period() {
     let cpu: Vec<_> = frame.services.iter().map(|(name, usage)| (name.as_str(), usage.cpu.round())).collect();
     assert_eq!(cpu, [("missed", 0.0), ("new", 10.0), ("restarted", 20.0), ("steady", 50.0)]);
     assert_eq!((frame.node.cpu, frame.services["steady"].requests, frame.services["steady"].errors), (50.0, 4.0, 1.0));
+    assert_eq!(frame.routes["steady GET /"], RouteFrame { requests: 4.0, errors: 1.0, ..RouteFrame::default() });
+}
+
+#[test]
+fn routes_displace_no_service_and_the_failing_ones_stay() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (file, mut crowded) =
+        (HistoryFile::new(directory.path().join("history")), frame([("web", 1.0), ("web2", 1.0)]));
+    let route = |requests, errors| RouteFrame { requests, errors, ..RouteFrame::default() };
+    crowded.routes.extend((0..3000).map(|number| (format!("web GET /page{number}"), route(5.0, 0.0))));
+    crowded.routes.insert("web POST /orders".to_owned(), route(0.1, 0.1));
+    crowded.routes.insert("web2 GET /".to_owned(), route(9.0, 9.0));
+    file.add(BEGIN, &crowded)?;
+    let all = read(&file, 11, 10, 1)?.services;
+    assert!(all.len() == 2 && all.iter().all(|service| service.routes.is_empty()), "{all:?}");
+    let window = Window::of(&HistoryQuery { range: 10, points: 1, now: BEGIN + 11, ..HistoryQuery::default() })?;
+    let routes = window.history(&file, "web").services.remove(0).routes;
+    assert_eq!((routes.len(), routes[0].name.as_str()), (skep_model::history::MAX_ROUTES, "POST /orders"));
+    Ok(())
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use skep_model::history::{History, HistoryQuery, MAX_POINTS, NodeHistory, Series, ServiceHistory};
+use skep_model::history::{History, HistoryQuery, MAX_POINTS, NodeHistory, RouteHistory, Series, ServiceHistory};
 
 use super::file::{HistoryFile, INTERVAL, RINGS, Ring};
-use super::frame::{Frame, NodeFrame, ServiceFrame};
+use super::frame::{Frame, NodeFrame, RouteFrame, ServiceFrame};
 
 /// The most services in the answer of a node. Its frames may have many more names, if services come and go.
 const MAX_SERVICES: usize = 1000;
@@ -52,7 +52,7 @@ impl Window {
         Ok(Self { start, step, points, ring })
     }
 
-    /// `only`: the name of the only service; empty: all.
+    /// `only`: the name of the only service, which then has its routes; empty: all.
     pub(crate) fn history(self, file: &HistoryFile, only: &str) -> History {
         let frames: Vec<Option<Frame>> = (0..self.points).map(|point| self.average(file, point, only)).collect();
         let of_node = |metric: fn(&NodeFrame) -> f32| series(&frames, |frame| metric(&frame.node));
@@ -80,9 +80,10 @@ impl Window {
 
     fn average(self, file: &HistoryFile, point: u32, only: &str) -> Option<Frame> {
         let start = self.start + u64::from(point) * u64::from(self.step);
-        let mut average = Frame::default();
+        let (mut average, own_routes) = (Frame::default(), Frame::route_key(only, ""));
         file.read(self.ring, (start..start + u64::from(self.step)).step_by(self.ring.step as usize), |mut frame| {
             frame.services.retain(|name, _| only.is_empty() || name == only);
+            frame.routes.retain(|key, _| key.starts_with(&own_routes));
             average.merge(&frame);
         });
         (average.weight > 0).then_some(average)
@@ -95,7 +96,7 @@ fn series(frames: &[Option<Frame>], metric: impl Fn(&Frame) -> f32) -> Series {
 
 fn service(name: &str, frames: &[Option<Frame>]) -> ServiceHistory {
     let of = |metric: fn(&ServiceFrame) -> f32| series(frames, |frame| frame.services.get(name).map_or(0.0, metric));
-    ServiceHistory {
+    let mut service = ServiceHistory {
         name: name.to_owned(),
         tasks: of(|service| service.tasks),
         cpu: of(|service| service.cpu),
@@ -105,5 +106,26 @@ fn service(name: &str, frames: &[Option<Frame>]) -> ServiceHistory {
         requests: of(|service| service.requests),
         errors: of(|service| service.errors),
         waiting: of(|service| service.waiting),
+        routes: routes(name, frames),
+    };
+    service.rank_routes();
+    service
+}
+
+fn routes(service: &str, frames: &[Option<Frame>]) -> Vec<RouteHistory> {
+    let prefix = Frame::route_key(service, "");
+    let keys: BTreeSet<&String> = frames.iter().flatten().flat_map(|frame| frame.routes.keys()).collect();
+    let mut routes = Vec::new();
+    for key in keys {
+        let Some(name) = key.strip_prefix(&prefix) else { continue };
+        let of = |metric: fn(&RouteFrame) -> f32| series(frames, |frame| frame.routes.get(key).map_or(0.0, metric));
+        routes.push(RouteHistory {
+            name: name.to_owned(),
+            requests: of(|route| route.requests),
+            client_errors: of(|route| route.client_errors),
+            errors: of(|route| route.errors),
+            waiting: of(|route| route.waiting),
+        });
     }
+    routes
 }

@@ -19,7 +19,7 @@ pub use manager::ManagerMetrics;
 pub use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use skep_proto::time::UnixTime;
 use skep_resolver::QueryCounts;
-use skep_router::Traffic;
+use skep_router::ServiceTraffic;
 
 use crate::reading::ContainerReading;
 use families::Families;
@@ -53,7 +53,7 @@ pub(crate) struct NodeMetrics {
     pub(crate) network: Arc<skep_netdrv::Status>,
     /// `None`: no resolver has answered.
     pub(crate) queries: Option<QueryCounts>,
-    pub(crate) traffic: BTreeMap<String, Traffic>,
+    pub(crate) traffic: BTreeMap<String, ServiceTraffic>,
 }
 
 /// Reads the metrics of the machine, so it blocks while a disk hangs.

@@ -93,6 +93,9 @@ fn prometheus_and_the_history_see_the_load_of_a_service() -> Result<()> {
     let sent = http_client.under_load("shop.test", 2000, || Ok(()))?;
     let counted = format!(r#"sum(skep_router_requests_total{{service="shop_web", code="2xx"}}) == {sent}"#);
     eventually("the routers have counted each request", || query(&cluster, &counted))?;
+    let by_route =
+        format!(r#"sum(skep_router_route_requests_total{{service="shop_web", route="POST /health"}}) == {sent}"#);
+    eventually("they have counted it for its route", || query(&cluster, &by_route))?;
     http_client.under_load("shop.test", 0, || {
         QUERIES.iter().try_for_each(|expression| eventually("a result", || query(&cluster, expression)))
     })?;
@@ -127,6 +130,9 @@ fn history_outlives_tasks_and_daemons(cluster: &Cluster) -> Result<()> {
         Ok(())
     };
     eventually("the history has both tasks", has_metrics)?;
+    let service = read()?["Services"][0].clone();
+    let route = &service["Routes"][0];
+    ensure!(route["Name"] == "POST /health" && route["Requests"] == service["Requests"], "{service}");
     for (stack, is_visible) in [("shop", true), ("bank", false)] {
         let token = skep(cluster, "n1", &format!("token create {stack} --role view --stack {stack}"))?;
         let mut command = cluster.lab.exec("n1", "skep")?;
