@@ -7,7 +7,7 @@ use skep_domain::defaults;
 use skep_domain::nodes::{is_lost, is_silent};
 use skep_domain::verification::shown_state;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, ServiceProgress, Task, TaskProgress, TaskState};
+use skep_proto::v1::{FailedCheck, Service, ServiceProgress, Task, TaskProgress, TaskState};
 use skep_state::State;
 
 use super::{AwaitedChange, Problem, Verdict};
@@ -74,7 +74,11 @@ fn crash_loop(state: &State, service: &Service) -> String {
 
 fn failed_check(service: &Service, task: &Task) -> String {
     let (name, error) = (service.name(), task.error().trim_start_matches("task: "));
-    let hint = format!("it may just be slow to start; see \"skep service logs {name}\"");
+    let logs = format!("see \"skep service logs {name}\"");
+    let hint = match task.reported_failed_check() {
+        FailedCheck::Unresponsive => format!("it may just be slow to start; {logs}"),
+        FailedCheck::Errors | FailedCheck::Memory | FailedCheck::None => logs,
+    };
     Hinted::new(format!("task {name}.{} is running but unhealthy: {error}", task.slot.max(1)), hint).to_string()
 }
 

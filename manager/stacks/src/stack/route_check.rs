@@ -95,11 +95,12 @@ pub(super) fn describe(service: &Service, regression: &Regression) -> String {
 pub(super) fn failure(state: &State, steps: &[StackStep], cause: &str) -> DeploymentFailure {
     let changed = steps.iter().filter(|step| step.is_changed);
     let changed = changed.filter_map(|step| state.service(ServiceId::new(&step.service_id)));
-    let cause = format!("{cause}; {NO_VERIFY_HINT}");
     for service in changed.filter(|service| !service.is_job()) {
         if let Some(task) = state.tasks_of_service(service.id()).find(|task| is_available(state, task)) {
-            return DeploymentFailure { cause, service: service.name().to_owned(), task: Some(task.id().to_owned()) };
+            let name = service.name().to_owned();
+            let cause = format!("{cause}, probably because of the change to {name}; {NO_VERIFY_HINT}");
+            return DeploymentFailure { cause, service: name, task: Some(task.id().to_owned()) };
         }
     }
-    DeploymentFailure::because(cause)
+    DeploymentFailure::because(format!("{cause}; {NO_VERIFY_HINT}"))
 }
