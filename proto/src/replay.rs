@@ -14,10 +14,11 @@ impl RequestFault {
 }
 
 impl Regression {
-    /// `GET /cart returns 500`, or for the status 0 `GET /cart gets no response`.
+    /// `GET /cart returns 500`, or for the status 0 `GET /cart gets no response`. A redirect fails only as a loop.
     pub fn describe(route: &str, status: u32) -> String {
         match status {
             0 => format!("{route} gets no response"),
+            300..400 => format!("{route} returns {status} in a redirect loop"),
             status => format!("{route} returns {status}"),
         }
     }

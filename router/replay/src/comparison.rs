@@ -45,6 +45,8 @@ const MAX_INCONCLUSIVE_ROUNDS: u32 = 5;
 pub enum HttpOutcome {
     /// With a response that has this status.
     Status(u16),
+    /// With a redirect that has this status, and leads to the same request.
+    RedirectLoop(u16),
     /// With a reset or a timeout.
     NoResponse,
 }
@@ -53,7 +55,7 @@ impl HttpOutcome {
     /// The status; 0: there was no response.
     pub fn status(self) -> u16 {
         match self {
-            Self::Status(status) => status,
+            Self::Status(status) | Self::RedirectLoop(status) => status,
             Self::NoResponse => 0,
         }
     }
@@ -79,6 +81,17 @@ enum CheckState {
     Regressed(u32),
     Inconclusive,
     Passed,
+}
+
+impl CheckState {
+    /// The samples that are closest to a result are replayed first.
+    fn turn(self) -> u8 {
+        match self {
+            Self::Suspect(_) => 0,
+            Self::Untried => 1,
+            Self::Regressed(_) | Self::Inconclusive | Self::Passed => 2,
+        }
+    }
 }
 
 struct Check<R> {
@@ -133,19 +146,20 @@ impl<R> Comparison<R> {
         self.checks.len() < MAX_SAMPLES && of_client.count() < MAX_SAMPLES_OF_CLIENT
     }
 
-    /// The next replays. While there is a regression, only that is replayed, so the task's log shows its cause.
+    /// The next replays. While a sample gets errors, only that is replayed, so the task's log shows their cause.
     pub(crate) fn due(&self, now: Duration) -> Vec<DueReplay<'_, R>> {
         let batch = match (self.throttled_until, self.exposure) {
             (Some(until), _) if now < until => 0,
             (None, Exposure::Isolated) => BATCH,
             (Some(_), _) | (None, Exposure::Live) => 1,
         };
-        let regressed = self.regressed();
+        // Whether missing pages are a regression depends on the other samples.
+        let regressed = self.regressed().filter(|(_, check)| !check.is_missing());
         let is_due = |(route, check): &(&HttpRoute, &Check<R>)| {
             check.due.is_some_and(|due| due <= now) && regressed.is_none_or(|(only, _)| only == *route)
         };
         let mut due: Vec<_> = self.checks.iter().filter(is_due).collect();
-        due.sort_by_key(|(_, check)| (!matches!(check.state, CheckState::Suspect(_)), check.rank));
+        due.sort_by_key(|(_, check)| (check.state.turn(), check.rank));
         let replays = due.into_iter().take(batch).map(|(route, check)| DueReplay {
             route,
             sample: &check.sample,
@@ -168,7 +182,7 @@ impl<R> Comparison<R> {
             return;
         }
         let has_failed = match subject {
-            HttpOutcome::NoResponse | HttpOutcome::Status(500..) => true,
+            HttpOutcome::NoResponse | HttpOutcome::RedirectLoop(_) | HttpOutcome::Status(500..) => true,
             // A script with another hash is gone by design, and a redirect may lead to a login.
             HttpOutcome::Status(404) => check.sample.is_page || check.is_home_page(route),
             // So nginx answers for an empty directory. With credentials, the canary may only lack the session.
@@ -227,7 +241,14 @@ impl<R> Comparison<R> {
     fn regressed(&self) -> Option<(&HttpRoute, &Check<R>)> {
         let mut regressed = self.checks.iter().filter(|(_, check)| matches!(check.state, CheckState::Regressed(_)));
         let error = regressed.clone().find(|(route, check)| !check.is_missing() || check.is_home_page(route));
-        error.or_else(|| regressed.next().filter(|_| self.lacks_most_pages()))
+        error.or_else(|| regressed.next().filter(|_| self.lacks_most_pages() || self.lacks_everything()))
+    }
+
+    /// No sample succeeds, and several plain ones get 403 or 404. The managers ignore this if the samples of another
+    /// router succeed, because one client may be the only one here.
+    fn lacks_everything(&self) -> bool {
+        let is_gone = |check: &&Check<R>| check.sample.is_plain && matches!(check.state, CheckState::Regressed(_));
+        self.succeeded().next().is_none() && self.checks.values().filter(is_gone).count() >= 2
     }
 
     /// A release may rename some pages. And a client can choose pages that only the old version answers, so each client

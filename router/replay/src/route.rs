@@ -46,6 +46,22 @@ impl HttpRoute {
     pub(crate) fn is_home_page(&self) -> bool {
         self.0 == "GET /"
     }
+
+    pub(crate) fn has_id(&self) -> bool {
+        self.0.contains(ID)
+    }
+
+    /// Whether its requests may change what `other` returns, as `DELETE /a/{id}` and `POST /a/{id}/close` do for
+    /// `GET /a/{id}`. An HTTP cache assumes much the same (RFC 9111, section 4.4).
+    pub(crate) fn writes_to(&self, other: &Self) -> bool {
+        let ((method, path), (_, other_path)) = (self.parts(), other.parts());
+        let is_below = path.strip_prefix(other_path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+        is_below && !matches!(method, "GET" | "HEAD" | "OPTIONS")
+    }
+
+    fn parts(&self) -> (&str, &str) {
+        self.0.split_once(' ').unwrap_or_default()
+    }
 }
 
 impl fmt::Display for HttpRoute {

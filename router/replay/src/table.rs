@@ -40,6 +40,13 @@ pub struct Sample<R> {
     pub latency: Duration,
 }
 
+impl<R> Sample<R> {
+    /// Whether its client may control the response, for example by what it puts into its cart, or by deleting an order.
+    pub(crate) fn is_client_specific(&self, route: &HttpRoute) -> bool {
+        !self.is_plain || route.has_id()
+    }
+}
+
 pub(crate) struct RouteTable<R>(BTreeMap<HttpRoute, RouteEntry<R>>);
 
 struct RouteEntry<R> {
@@ -121,6 +128,11 @@ impl<R> RouteTable<R> {
     pub(crate) fn fails_for_several_clients(&self, route: &HttpRoute, now: Duration) -> bool {
         let earlier = self.0.get(route).and_then(|entry| entry.failed_clients[1]);
         earlier.is_some_and(|(_, at)| now < at + CONFIRMATION_WINDOW)
+    }
+
+    /// Whether a request since this time may have changed what a route returns.
+    pub(crate) fn was_written_since(&self, route: &HttpRoute, since: Duration) -> bool {
+        self.0.iter().any(|(other, entry)| entry.succeeded_at >= Some(since) && other.writes_to(route))
     }
 
     fn entry(&mut self, route: HttpRoute, owner: IpAddr) -> &mut RouteEntry<R> {

@@ -37,6 +37,10 @@ impl Router {
         self.verifier.record_success(HttpRoute::new("GET", path), client, sample, self.now);
     }
 
+    fn write(&mut self, path: &str) {
+        self.verifier.record_success(HttpRoute::new("POST", path), client(1), || None, self.now);
+    }
+
     fn configure(&mut self, tasks: &[&str], phase: Option<CheckPhase>) {
         let role = |id: &str| if id == "new" { Role::Canary } else { Role::Regular };
         let tasks = tasks.iter().map(|id| ((*id).to_owned(), role(id))).collect();
@@ -161,17 +165,51 @@ fn a_stack_check_blames_only_what_worked_just_before_the_deployment() {
 }
 
 #[test]
-fn a_request_with_credentials_counts_against_the_same_version_only_if_two_clients_fail() {
-    for clients in [1, 2] {
-        let (mut router, route) = (Router::after(&["/my-cart"]), HttpRoute::new("GET", "/my-cart"));
-        router.configure(&["a", "b"], Some(CheckPhase::Baseline));
+fn a_stack_check_ignores_what_one_client_may_have_changed() {
+    // The sample, the write during the deployment, the clients that get errors, and whether that is a regression.
+    for (path, written, clients, is_regression) in [
+        ("/my-cart", "/login", 0, true),
+        ("/my-cart", "/my-cart", 1, false),
+        ("/my-cart", "/my-cart", 2, true),
+        ("/pastes/1", "/pastes/1/delete", 1, false),
+        ("/pastes/1", "/pastes", 0, true),
+        ("/stock", "/stock", 0, true),
+    ] {
+        let (mut router, route) = (Router::after(&[path]), HttpRoute::new("GET", path));
+        router.write(path);
+        router.now += Duration::from_secs(1);
+        router.configure(&["a"], Some(CheckPhase::Baseline));
         router.run(1, &mut |_, _| 200);
+        router.write(written);
         (1..=clients)
             .for_each(|number| router.verifier.record_failure(&route, client(number), outcome(500), router.now));
-        router.configure(&["a", "b"], Some(CheckPhase::Verify));
-        assert_eq!(router.run(3, &mut |_, _| 500).is_some(), clients == 2);
-        assert_eq!(router.verifier.suspect("a", &route, router.now), clients == 2);
+        router.configure(&["a"], Some(CheckPhase::Verify));
+        assert_eq!(router.run(3, &mut |_, _| 500).is_some(), is_regression, "{path}, {written}, {clients}");
     }
+}
+
+#[test]
+fn a_request_with_credentials_or_an_id_can_eject_a_task_only_if_two_clients_fail() {
+    for path in ["/my-cart", "/pastes/1"] {
+        let (mut router, route) = (Router::after(&[path]), HttpRoute::new("GET", path));
+        router.configure(&["a", "b"], None);
+        for number in [1, 2] {
+            router.verifier.record_failure(&route, client(number), outcome(500), router.now);
+            assert_eq!(router.verifier.suspect("a", &route, router.now), number == 2, "{path}");
+        }
+    }
+}
+
+#[test]
+fn one_client_shows_that_everything_is_missing_until_a_sample_succeeds() {
+    let mut application = |task: &str, path: &str| if task == "new" && path != "/kept" { 404 } else { 200 };
+    let mut router = Router::after(&["/api/users"]);
+    router.configure(&["old", "new"], None);
+    assert_eq!(router.run(3, &mut application), None);
+    router.visit(1, "/api/orders/1");
+    assert!(router.run(3, &mut application).is_some());
+    router.visit(1, "/kept");
+    assert_eq!(router.run(1, &mut application), None);
 }
 
 #[test]

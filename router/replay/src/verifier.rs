@@ -64,12 +64,14 @@ pub struct Verifier<R> {
     suspected_at: BTreeMap<String, Duration>,
     /// Spreads the replays of a stack check over the tasks.
     turn: usize,
+    /// When the baseline of the last stack check got its first response.
+    baseline_at: Option<Duration>,
 }
 
 impl<R> Default for Verifier<R> {
     fn default() -> Self {
-        let (routes, tasks, comparisons, suspected_at, turn) = Default::default();
-        Self { routes, tasks, comparisons, suspected_at, turn }
+        let (routes, tasks, comparisons, suspected_at, turn, baseline_at) = Default::default();
+        Self { routes, tasks, comparisons, suspected_at, turn, baseline_at }
     }
 }
 
@@ -78,6 +80,7 @@ impl<R> Verifier<R> {
     pub fn configure(&mut self, tasks: BTreeMap<String, Role>, check: Option<StackCheck>) {
         if let Some(check) = check.filter(|check| !self.comparisons.contains_key(&ReplaySubject::Service(*check))) {
             self.comparisons.insert(ReplaySubject::Service(check), self.begin(check));
+            self.baseline_at.take_if(|_| check.phase == CheckPhase::Baseline);
         }
         self.comparisons.retain(|subject, _| match subject {
             ReplaySubject::Canary(id) => tasks.get(id) == Some(&Role::Canary),
@@ -152,7 +155,8 @@ impl<R> Verifier<R> {
     /// whether that comparison begins.
     pub fn suspect(&mut self, task: &str, route: &HttpRoute, now: Duration) -> bool {
         let Some(sample) = self.routes.sample(route) else { return false };
-        if !self.speaks_for_all(route, sample, now) {
+        // A client could create something in the memory of one task, and then ask another one for it.
+        if sample.is_client_specific(route) && !self.routes.fails_for_several_clients(route, now) {
             return false;
         }
         let subject = ReplaySubject::Task(task.to_owned());
@@ -171,12 +175,6 @@ impl<R> Verifier<R> {
             self.suspected_at.insert(task.to_owned(), now);
         }
         begins
-    }
-
-    /// A client can make its own request fail later or at another task, for example by what it puts into its cart. So
-    /// where the same version is the reference, such a sample counts only if the route fails for others too.
-    fn speaks_for_all(&self, route: &HttpRoute, sample: &Sample<R>, now: Duration) -> bool {
-        sample.is_plain || self.routes.fails_for_several_clients(route, now)
     }
 
     /// Whether a regular task fails a request that another one answers, so that it should get no requests of clients.
@@ -237,16 +235,25 @@ impl<R> Verifier<R> {
     ) {
         let reference = match replay.subject {
             ReplaySubject::Canary(_) | ReplaySubject::Task(_) => reference,
-            ReplaySubject::Service(check) => {
-                let counts =
-                    check.phase == CheckPhase::Verify && self.speaks_for_all(&replay.route, &replay.sample, now);
-                // The reference is the success in the baseline. Without one, a failure is inconclusive.
-                Some(if counts { HttpOutcome::Status(200) } else { outcome })
+            // The reference is the success in the baseline. Without one, a failure is inconclusive.
+            ReplaySubject::Service(StackCheck { phase: CheckPhase::Baseline, .. }) => {
+                self.baseline_at.get_or_insert(now);
+                Some(outcome)
             }
+            ReplaySubject::Service(_) if self.is_baseline_outdated(replay, now) => Some(outcome),
+            ReplaySubject::Service(_) => Some(HttpOutcome::Status(200)),
         };
         if let Some(comparison) = self.comparisons.get_mut(&replay.subject) {
             comparison.record(&replay.route, outcome, reference, now);
         }
+    }
+
+    /// Whether a client, and not the deployment, may have changed the response since the baseline. That is unlikely if
+    /// the route fails for others too.
+    fn is_baseline_outdated(&self, Replay { route, sample, .. }: &Replay<R>, now: Duration) -> bool {
+        sample.is_client_specific(route)
+            && self.routes.was_written_since(route, self.baseline_at.unwrap_or_default())
+            && !self.routes.fails_for_several_clients(route, now)
     }
 
     /// The comparisons that the managers have to know of.

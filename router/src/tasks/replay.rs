@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join, join_all};
+use http::header::{LOCATION, SET_COOKIE};
 use http::request::Parts;
-use http::{Request, Version};
+use http::uri::PathAndQuery;
+use http::{Request, Response, Version};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
@@ -17,6 +19,7 @@ use super::balancer::Balancer;
 use super::link::Link;
 use super::ready::ReadyTasks;
 use super::upload::Upload;
+use crate::rules::headers::{FORWARDED_HOST, FORWARDED_PREFIX, FORWARDED_PROTO};
 
 /// So much of a response is read. A task that crashes in the middle of a page has not answered.
 const MAX_BODY: usize = 1 << 20;
@@ -63,12 +66,28 @@ async fn send(balancer: &Balancer, task_id: &str, head: &Parts, limit: Duration)
         let kind = task.link_kind(&request, head.version == Version::HTTP_2);
         let mut link = Link::open(task.address, kind, limit).await.ok()?;
         let response = timeout_at(deadline, link.send(task.with_scheme(request))).await.ok()?.ok()?;
-        let status = response.status().as_u16();
+        let outcome = match response.status() {
+            status if is_redirect_loop(head, &response) => HttpOutcome::RedirectLoop(status.as_u16()),
+            status => HttpOutcome::Status(status.as_u16()),
+        };
         // A body that is endless by design times out at the reference too.
         timeout_at(deadline, discard(response.into_body())).await.ok()?.ok()?;
-        Some(status)
+        Some(outcome)
     };
-    exchange.await.map_or(HttpOutcome::NoResponse, HttpOutcome::Status)
+    exchange.await.unwrap_or(HttpOutcome::NoResponse)
+}
+
+/// Whether a client would be sent to the URL that it has asked for. An application that redirects to HTTPS does so if
+/// it ignores `X-Forwarded-Proto`. With a new cookie, the next request is another one.
+fn is_redirect_loop<B>(request: &Parts, response: &Response<B>) -> bool {
+    let header = |name| request.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let Some(location) = response.headers().get(LOCATION).filter(|_| response.status().is_redirection()) else {
+        return false;
+    };
+    let target = request.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+    let path = format!("{}{target}", header(&FORWARDED_PREFIX));
+    let url = format!("{}://{}{path}", header(&FORWARDED_PROTO), header(&FORWARDED_HOST));
+    (*location == path || *location == url) && !response.headers().contains_key(SET_COOKIE)
 }
 
 async fn discard(mut body: Incoming) -> hyper::Result<()> {

@@ -48,7 +48,8 @@ fn regressions(rig: &Rig) -> Vec<u16> {
 #[tokio::test]
 async fn no_client_notices_a_canary_that_fails() -> Result<()> {
     let half = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf";
-    for (response, status) in [(ERROR, 500), ("", 0), (half, 0), (NOT_FOUND, 404)] {
+    let redirect_loop = "HTTP/1.1 301 Moved\r\nLocation: http://a/\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+    for (response, status) in [(ERROR, 500), ("", 0), (half, 0), (NOT_FOUND, 404), (redirect_loop, 301)] {
         let (new, old) = (broken(Some(response)).await?, mirror("old").await?.0);
         let rig = Rig::new(config([with(TrafficState::Canary, &[new, old])]))?;
         eventually("the regression", async || {

@@ -175,7 +175,7 @@ fn checked_replay(report: ReplayReport, source: &Reporter<'_>) -> Option<ReplayR
     };
     let regression = regression.map(|Regression { route, status, reference_status }| Regression {
         route: text::line(&route, MAX_ROUTE_CHARS),
-        status: error_status(status),
+        status: if (300..400).contains(&status) { status } else { error_status(status) },
         reference_status: reference_status.clamp(200, 299),
     });
     let is_valid = has_subject && may_report_on(&service_id, source);

@@ -25,12 +25,16 @@ pub struct ReplayResults<'a> {
 impl<'a> ReplayResults<'a> {
     /// Adds up the reports that `is_about_it` selects. Cost: it reads the facts of all nodes.
     pub fn of(state: &'a State, is_about_it: impl Fn(&ReplayReport) -> bool) -> Self {
-        let mut sum = Self::default();
-        for (node, report) in replay_reports(state).filter(|(_, report)| is_about_it(report)) {
-            sum.routers += 1;
-            sum.routes = sum.routes.max(report.routes);
+        Self::sum(&replay_reports(state).filter(|(_, report)| is_about_it(report)).collect::<Vec<_>>())
+    }
+
+    fn sum(reports: &[(&'a NodeId, &'a ReplayReport)]) -> Self {
+        let routes = reports.iter().map(|(_, report)| report.routes).max().unwrap_or_default();
+        let mut sum = Self { routers: reports.len(), routes, ..Self::default() };
+        for &(node, report) in reports {
             sum.is_running |= report.is_running;
-            sum.regressions.extend(report.regression.as_ref().map(|regression| (node, regression)));
+            let is_refuted = routes > 0 && finds_nothing(report);
+            sum.regressions.extend(report.regression.as_ref().filter(|_| !is_refuted).map(|found| (node, found)));
         }
         sum
     }
@@ -44,6 +48,13 @@ impl<'a> ReplayResults<'a> {
         let credible = self.regressions.iter().filter(is_credible).map(|(_, regression)| *regression);
         credible.max_by_key(|regression| regression.failed_check())
     }
+}
+
+/// Whether a report says that each page is missing. The only client of an idle router can choose pages that a release
+/// removes on purpose, but not the home page.
+fn finds_nothing(report: &ReplayReport) -> bool {
+    let is_missing_page = |found: &Regression| matches!(found.status, 403 | 404) && found.route != "GET /";
+    report.routes == 0 && report.regression.as_ref().is_some_and(is_missing_page)
 }
 
 /// The reports of all ready nodes about their replays.
@@ -118,4 +129,22 @@ pub fn failed_routes(state: &State) -> Vec<FailedRoute<'_>> {
         }
     }
     routes.into_values().filter(|route| route.failures >= RequestFault::ENOUGH_FAILURES).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_pages_at_one_router_do_not_count_against_successes_at_another() {
+        for (route, status, other_routes, counts) in
+            [("GET /old", 404, 0, true), ("GET /old", 404, 3, false), ("GET /", 404, 3, true), ("GET /a", 500, 3, true)]
+        {
+            let regression = Some(Regression { route: route.to_owned(), status, reference_status: 200 });
+            let idle = ReplayReport { regression, ..ReplayReport::default() };
+            let busy = ReplayReport { routes: other_routes, ..ReplayReport::default() };
+            let results = ReplayResults::sum(&[(NodeId::new("n1"), &idle), (NodeId::new("n2"), &busy)]);
+            assert_eq!(results.regression(|_| false).is_some(), counts, "{route}, {status}, {other_routes}");
+        }
+    }
 }
