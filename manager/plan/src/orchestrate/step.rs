@@ -21,7 +21,7 @@
 //! | | the old task is evicted, and its service is not start-first | stop the old task * |
 //! | | start-first, but it [may stop first](may_stop_first) | create a successor that may use the old task's room |
 //! | `SuccessorPrepared` | it needs that room, and no other replica serves | withdraw the successor |
-//! | | it is a canary, the old task has no node, and there are [enough canaries](has_enough_canaries) | none |
+//! | | the old task does not serve, and there are [enough canaries](has_enough_canaries) | none |
 //! | | its node has the image, and the order is start-first | start the successor * |
 //! | | its node has the image, and the order is stop-first | stop the old task * |
 //! | `SuccessorStarted` | in an update, it is [accepted](SlotBudget::accepts), and routers need no old task | stop the old task |
@@ -291,7 +291,8 @@ fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut
         return step.only_if(budget.try_replace(order));
     }
     // This slot has had its turn already. But other slots have gone ahead if its successor had to wait for room.
-    let may_be_overtaken = new.is_canary && !old.occupies_node();
+    let is_update = new.replaces().cause() == ReplacementCause::Update;
+    let may_be_overtaken = if old.occupies_node() { is_update } else { new.is_canary };
     step.only_if(!(may_be_overtaken && has_enough_canaries(target)))
 }
 
