@@ -12,7 +12,7 @@ use skep_domain::volumes::{self, Consumer, Mounters};
 use skep_proto::id::{NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::recovery_source::Copy as Source;
-use skep_proto::v1::{Action, MovePhase, Node, RecoverySource, Standby, Volume, VolumeMove};
+use skep_proto::v1::{Action, MovePhase, Node, RecoverySource, Service, Standby, Volume, VolumeMove};
 use skep_state::State;
 
 use crate::schedule::{NoVacancy, Vacancies};
@@ -83,7 +83,7 @@ pub fn start(
     }
     let group = VolumeGroup::of(state, &mounters, volume)?;
     let record = for_group(state, &group, record)?;
-    require_place(state, &group, &target.id)?;
+    require_place(state, group.slots(), &target.id)?;
     if let Some(volume) = group.volumes.values().find(|volume| has_other_data(state, target, volume)) {
         return Err(MoveError::Occupied { volume: volume.id.clone(), node: target.name().to_owned() });
     }
@@ -250,7 +250,7 @@ pub(crate) fn obstacle(state: &State, mounters: &Mounters<'_>, record: &VolumeMo
         // A service that is down has nothing to lose. Its constraints may still name the node that was lost.
         let mut tasks = group.slots().into_iter().flat_map(|(service, slot)| state.tasks_of_slot(service.id(), slot));
         let stops_task = tasks.any(|task| is_available(state, task) && task.node_id != record.target_node_id);
-        return require_place(state, &group, &record.target_node_id).err().filter(|_| stops_task);
+        return require_place(state, group.slots(), &record.target_node_id).err().filter(|_| stops_task);
     }
     let check = || {
         for volume in group.volumes.values() {
@@ -261,7 +261,7 @@ pub(crate) fn obstacle(state: &State, mounters: &Mounters<'_>, record: &VolumeMo
                 return Err(MoveError::Grown(added));
             }
         }
-        require_place(state, &group, &record.target_node_id)
+        require_place(state, with_unscheduled_replicas(state, group.slots()), &record.target_node_id)
     };
     check().err()
 }
@@ -283,24 +283,36 @@ fn require_no_job(state: &State, volume: &Volume) -> Result<(), MoveError> {
         .map_or(Ok(()), |job| Err(MoveError::JobRuns(job.name().to_owned())))
 }
 
-/// Checks that the services of volumes can run on a node.
-fn require_place(state: &State, group: &VolumeGroup, target_id: &str) -> Result<(), MoveError> {
-    require_vacancy(state, Vacancies::of(state, &group.slots()), group, target_id)
+/// Checks that the tasks of these slots can run on a node.
+fn require_place(state: &State, slots: Vec<(&Service, u64)>, target_id: &str) -> Result<(), MoveError> {
+    require_vacancy(state, Vacancies::of(state, &slots), slots, target_id)
+}
+
+/// A replica that has never had a node has no volume yet. But it follows the others, and would take the room of a task
+/// that the move has stopped.
+fn with_unscheduled_replicas<'a>(state: &State, mut slots: Vec<(&'a Service, u64)>) -> Vec<(&'a Service, u64)> {
+    for task in state.pending_tasks().filter(|task| task.is_blocked() && !task.is_prepared()) {
+        let of_service = || slots.iter().filter(|(service, _)| service.id == task.service_id);
+        let is_known = of_service().any(|(_, slot)| *slot == task.slot);
+        if let Some(&(service, _)) = of_service().next().filter(|_| !is_known) {
+            slots.push((service, task.slot));
+        }
+    }
+    slots
 }
 
 /// Like [`require_place`], if the node of the volumes were lost now. Its other volumes would need room too.
 pub(crate) fn require_place_after_loss(state: &State, group: &VolumeGroup, pair: &Pair<'_>) -> Result<(), MoveError> {
     let vacancies = Vacancies::after_loss(state, &group.slots(), NodeId::new(pair.primary_id()));
-    require_vacancy(state, vacancies, group, &pair.standby.node_id)
+    require_vacancy(state, vacancies, group.slots(), &pair.standby.node_id)
 }
 
 fn require_vacancy(
     state: &State,
     mut vacancies: Vacancies<'_>,
-    group: &VolumeGroup,
+    mut slots: Vec<(&Service, u64)>,
     target_id: &str,
 ) -> Result<(), MoveError> {
-    let mut slots = group.slots();
     let runs_there =
         |id, slot| state.tasks_of_slot(id, slot).any(|task| task.node_id == target_id && task.occupies_node());
     slots.retain(|(service, slot)| !runs_there(service.id(), *slot));
