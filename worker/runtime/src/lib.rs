@@ -38,7 +38,7 @@ pub use exec::{Exec, ExecProcess, ExecSpec, resize_terminal};
 pub use isolation::{merge_variables, network_files};
 pub use kept_logs::{KeptLogs, KeptTask, LogRetention};
 pub use limits::CPU_PERIOD;
-pub use log_reader::{LineGrouping, LinePattern, LogLine, LogReader, PatternError, Stream};
+pub use log_reader::{LineGrouping, LinePattern, LogLine, LogReader, MAX_CONTEXT_LINES, PatternError, Stream};
 pub use output::{Forward as LogForward, LogFormat, LogOptions};
 pub use rootfs::{merge, renew_file_mount};
 pub use security::apparmor::Error as AppArmorError;

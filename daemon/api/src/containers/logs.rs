@@ -18,7 +18,7 @@ use skep_common::frames::{self, Output};
 use skep_engine::{ContainerLog, Engine};
 use skep_proto::id::{OwnedServiceId, OwnedTaskId};
 use skep_proto::v1::{self, Driver, LocalContainer, LogBatch, LogLine, LogOptions, TaskView};
-use skep_runtime::{LineGrouping, LinePattern};
+use skep_runtime::{LineGrouping, LinePattern, MAX_CONTEXT_LINES};
 use tokio_util::sync::CancellationToken;
 
 use crate::backends::{BoxStream, TaskLogs};
@@ -95,7 +95,7 @@ fn options(params: &Params) -> Result<LogOptions, ApiError> {
     })
 }
 
-/// Parses the query parameters for tasks, which have Skep's own two as well.
+/// Parses the query parameters for tasks, which have Skep's own three as well.
 fn task_options(params: &Params, caller: &Caller) -> Result<LogOptions, ApiError> {
     let (options, grep) = (options(params)?, params.text("grep").to_owned());
     let account = caller.account().unwrap_or_default().to_owned();
@@ -103,7 +103,11 @@ fn task_options(params: &Params, caller: &Caller) -> Result<LogOptions, ApiError
         skep_budget::aside(|| LinePattern::for_account(&grep, &account))
             .map_err(|error| ApiError::bad_request(format!("invalid pattern: {error}")))?;
     }
+    let context = Some(params.text("context")).filter(|text| !text.is_empty()).unwrap_or("0");
+    let context = context.parse().ok().filter(|lines| *lines as usize <= MAX_CONTEXT_LINES);
+    let invalid = || ApiError::bad_request(format!("invalid context: use 0 to {MAX_CONTEXT_LINES} lines"));
     Ok(LogOptions {
+        context: context.ok_or_else(invalid)?,
         // `docker service logs` fails at the first line of a task that it can't inspect, so a client has to ask.
         history: params.flag("history") || !grep.is_empty(),
         follow: options.follow && !(1..=clock::now_ns()).contains(&options.until_ns),

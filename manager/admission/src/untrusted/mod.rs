@@ -94,7 +94,7 @@ impl Untrusted for ReportRequest {
 fn last_lines(output: &str) -> String {
     let (mut lines, mut bytes) = (Vec::new(), 0);
     for line in output.lines().rev().take(MAX_OUTPUT_LINES) {
-        let line = text::line(&text::without_colours(line), MAX_OUTPUT_LINE_CHARS);
+        let line = text::line(&text::without_escapes(line), MAX_OUTPUT_LINE_CHARS);
         bytes += line.len() + 1;
         if bytes > MAX_OUTPUT_BYTES {
             break;

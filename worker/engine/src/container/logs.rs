@@ -33,6 +33,7 @@ impl ContainerLog {
             .until(time(options.until_ns))
             .tail(options.tail.and_then(|count| usize::try_from(count).ok()))
             .account(&options.account)
+            .context(options.context as usize)
             .follow(options.follow);
         Self { reader, stdout: options.stdout, stderr: options.stderr, error: None }
     }

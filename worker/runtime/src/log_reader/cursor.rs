@@ -24,6 +24,7 @@ pub(super) struct Selection {
     pub(super) until: Option<Timestamp>,
     pub(super) tail: Option<usize>,
     pub(super) pattern: Option<LinePattern>,
+    pub(super) context: usize,
     pub(super) follow: bool,
     pub(super) grouping: LineGrouping,
 }
@@ -85,7 +86,7 @@ impl Cursor {
         let (records, rest) = (file.records()?, Vec::new());
         Ok(Some(Self {
             files,
-            search: selection.pattern.clone().map(Search::new),
+            search: selection.pattern.clone().map(|pattern| Search::new(pattern, selection.context)),
             selected: 0,
             selection,
             number,

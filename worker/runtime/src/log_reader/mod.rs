@@ -4,6 +4,7 @@
 //! is slower than the log rotation gets a notice, and continues with the oldest line that is left.
 
 mod automaton;
+mod context;
 mod cursor;
 mod pattern;
 mod records;
@@ -27,6 +28,7 @@ use tokio::task::JoinSet;
 
 use crate::log_files::LogFiles;
 use crate::state::{Dirs, EXIT};
+pub use context::MAX_CONTEXT_LINES;
 use cursor::Selection;
 pub use pattern::{Error as PatternError, LinePattern};
 use step::{Position, StepOutput};
@@ -121,6 +123,13 @@ impl LogReader {
     /// Only returns lines that match, a long one with all its parts. The tail counts only these.
     pub fn pattern(mut self, pattern: Option<LinePattern>) -> Self {
         self.selection.pattern = pattern;
+        self
+    }
+
+    /// With a pattern, also returns this many lines before and after each match, up to [`MAX_CONTEXT_LINES`]. The tail
+    /// counts them too.
+    pub fn context(mut self, lines: usize) -> Self {
+        self.selection.context = lines.min(MAX_CONTEXT_LINES);
         self
     }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use skep_budget::{Account, Overrun, thread_time};
 
 use super::automaton::MatchProgress;
+use super::context::MatchContext;
 use super::records::parse;
 use super::{LineGrouping, LinePattern, LogLine};
 use crate::shim::logs::MAX_LINE;
@@ -26,6 +27,7 @@ pub(super) type Fragments = Vec<LogLine>;
 /// The lines of one log that were read, but not matched yet.
 pub(super) struct Search {
     pattern: LinePattern,
+    context: MatchContext,
     /// The line of each stream whose end was not read yet.
     open: [Fragments; 2],
     waiting: VecDeque<Fragments>,
@@ -36,16 +38,17 @@ pub(super) struct Search {
 }
 
 impl Search {
-    pub(super) fn new(pattern: LinePattern) -> Self {
+    /// `context`: the lines that are selected before and after each match.
+    pub(super) fn new(pattern: LinePattern, context: usize) -> Self {
         let (open, waiting, progress) = Default::default();
-        Self { pattern, open, waiting, progress, spent: Duration::ZERO }
+        Self { pattern, context: MatchContext::new(context), open, waiting, progress, spent: Duration::ZERO }
     }
 
     /// Parses those of the whole `records` that may belong to a matching line, and the last one.
     pub(super) fn parse(&self, records: &[u8], out: &mut Vec<LogLine>) {
         // A fragment covers at least one whole chunk.
         let may_have_fragment = records.chunks(MIN_FRAGMENT_BYTES / 2).any(|chunk| !chunk.contains(&b'\n'));
-        if may_have_fragment || self.open.iter().any(|line| !line.is_empty()) {
+        if self.context.needs_all_lines() || may_have_fragment || self.open.iter().any(|line| !line.is_empty()) {
             parse(records, LineGrouping::Single, out);
         } else {
             parse(&self.pattern.candidates(records), LineGrouping::Single, out);
@@ -78,7 +81,7 @@ impl Search {
         self.spent > SLOW_TIME
     }
 
-    /// Matches waiting lines for one slice of time, and returns those that match.
+    /// Matches waiting lines for one slice of time, and returns those that match with their context.
     pub(super) fn advance(&mut self) -> Result<Vec<Fragments>, Overrun> {
         if self.spent > Account::SEARCH_TIME {
             return Err(Overrun::Time(Account::SEARCH_TIME));
@@ -86,7 +89,7 @@ impl Search {
         let (clock, deadline, mut found) = (thread_time(), Instant::now() + TIME_SLICE, Vec::new());
         while let Some(line) = self.waiting.front() {
             let Some(is_match) = self.pattern.matches(&text(line), &mut self.progress, deadline) else { break };
-            found.extend(self.waiting.pop_front().filter(|_| is_match));
+            self.context.add(self.waiting.pop_front().unwrap_or_default(), is_match, &mut found);
             if Instant::now() > deadline {
                 break;
             }
@@ -99,9 +102,14 @@ impl Search {
     }
 }
 
+/// A line as users see it: colours often change inside of what they search for, such as `level=error`.
 fn text(line: &[LogLine]) -> Cow<'_, [u8]> {
-    match line {
-        [whole] => Cow::Borrowed(&whole.bytes),
+    let bytes = match line {
+        [whole] => Cow::Borrowed(whole.bytes.as_slice()),
         fragments => Cow::Owned(fragments.iter().map(|part| part.bytes.as_slice()).collect::<Vec<_>>().concat()),
+    };
+    if !bytes.contains(&b'\x1b') {
+        return bytes;
     }
+    Cow::Owned(skep_common::text::without_escapes(&String::from_utf8_lossy(&bytes)).into_bytes())
 }
