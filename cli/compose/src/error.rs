@@ -85,6 +85,9 @@ pub enum Problem {
         /// The message in `${NAME:?message}`; may be empty.
         advice: String,
     },
+    /// The data of a secret is in files that are stored as they are.
+    #[error("its value is in the files, where others could read it: remove it there, and enter it as a secret")]
+    ReadableSecret,
     /// Files or services refer to each other without an end.
     #[error("the files or services include or extend each other in a circle")]
     Circle,
@@ -131,6 +134,21 @@ impl Problem {
 }
 
 impl Error {
+    /// This error and the further ones.
+    pub fn each(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.more)
+    }
+
+    /// The innermost file that the place names. `None`: it has only keys, of the merged files.
+    pub fn file(&self) -> Option<&Path> {
+        self.place.rsplit(": ").map(Path::new).find(|part| part.has_root())
+    }
+
+    /// The path of the key in the place, such as `services.web.ports`. Empty: it has none.
+    pub fn keys(&self) -> &str {
+        self.place.rsplit(": ").find(|part| !Path::new(part).has_root()).unwrap_or_default()
+    }
+
     /// Fails with all errors, if there are any.
     pub(crate) fn all(errors: Vec<Self>) -> Result<()> {
         let mut errors = errors.into_iter();

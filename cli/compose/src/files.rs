@@ -139,15 +139,15 @@ pub(crate) fn clean(path: &Path) -> PathBuf {
 #[derive(Clone, Copy)]
 pub(crate) struct BaseDirectory<'a> {
     pub(crate) directory: &'a Path,
-    /// The directory that `~` stands for.
-    pub(crate) home: &'a Path,
+    /// The directory that `~` stands for. A commit and the files of the dashboard have none.
+    pub(crate) home: Option<&'a Path>,
 }
 
 impl BaseDirectory<'_> {
     /// The absolute form of a path.
     pub(crate) fn resolve(self, path: &str) -> PathBuf {
         clean(&match path.strip_prefix('~') {
-            Some(rest) => self.home.join(rest.trim_start_matches(std::path::is_separator)),
+            Some(rest) => self.home.unwrap_or(Path::new("/")).join(rest.trim_start_matches(std::path::is_separator)),
             None => self.directory.join(path),
         })
     }

@@ -19,10 +19,13 @@
 #![forbid(unsafe_code)]
 
 mod budget;
+mod commit;
 mod convert;
 mod error;
 mod files;
 mod load;
+mod locate;
+mod memory;
 mod model;
 mod ports;
 mod print;
@@ -30,15 +33,20 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+pub use commit::CommitFiles;
 pub use convert::{Build, Converted};
 pub use error::{Error, Problem};
 pub use files::{DirectoryEntry, PathInfo, PathKind, ProjectFiles};
 pub use load::Sources;
+pub use locate::line_of;
+pub use memory::MemoryFiles;
 pub use model::is_remote;
 pub use ports::{NewPort, replace_ports};
+pub use syntax::env_file::merge_variables;
 
 /// Label of all objects of a stack, with the stack's name.
 pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
@@ -71,6 +79,25 @@ impl Project {
     /// The directory of the first file.
     pub fn directory(&self) -> &Path {
         &self.directory
+    }
+
+    /// Empties the secrets that services use, for a caller that gets their data in another way.
+    ///
+    /// # Errors
+    /// The project itself has the data of a secret: in its text, or in a variable.
+    pub fn clear_secrets(&mut self) -> Result<(), Error> {
+        let references = self.file.services.values().flat_map(|service| &service.secrets);
+        let used: BTreeSet<&String> = references.map(|reference| &reference.source).collect();
+        let mut errors = Vec::new();
+        for (key, secret) in self.file.secrets.iter_mut().filter(|(_, secret)| !secret.external) {
+            if secret.content.is_some() || secret.value.is_some() {
+                errors.push(Problem::ReadableSecret.at(format!("secrets.{key}")));
+            }
+            if used.contains(key) || !secret.file.is_empty() {
+                (secret.file, secret.environment, secret.content) = (String::new(), String::new(), Some(String::new()));
+            }
+        }
+        Error::all(errors)
     }
 
     /// The project as a stack of this name. Reads the files of secrets, configs and bind mounts.

@@ -53,7 +53,7 @@ impl LongForms<'_> {
             && let Some(options) = object.get_mut("driver_opts")
             && options.text_of("o").is_some_and(|mode| mode == "bind")
         {
-            self.path_of_node(options, "device");
+            self.path_of_node(options, "device").map_err(|problem| problem.at("driver_opts"))?;
         }
         Ok(())
     }
@@ -152,7 +152,7 @@ impl LongForms<'_> {
                 if mount.text_of("source").is_some_and(|source| !source.starts_with(['/', '~'])) {
                     mount.set(RELATIVE_KEY, true);
                 }
-                self.path_of_node(&mut mount, "source");
+                self.path_of_node(&mut mount, "source")?;
             }
             if let Some(volume) = mount.get_mut("volume") {
                 pairs(volume, "labels").map_err(|error| error.problem)?;
@@ -166,11 +166,15 @@ impl LongForms<'_> {
     }
 
     /// Like [`Self::path`], but `/srv` is a path of the nodes, and gets no drive on Windows.
-    fn path_of_node(&self, parent: &mut Yaml, key: &str) {
+    fn path_of_node(&self, parent: &mut Yaml, key: &str) -> Result<(), Problem> {
         match parent.text_of(key) {
             Some(path) if path.starts_with('/') => parent.set(key, skep_common::path::clean(&path).as_str()),
+            Some(path) if path.starts_with('~') && self.base.home.is_none() => {
+                return Err(Problem::Expected("an absolute path instead of ~: there is no home directory here"));
+            }
             _ => self.path(parent, key),
         }
+        Ok(())
     }
 
     /// Makes the path below a key absolute.

@@ -22,6 +22,7 @@ use crate::syntax::yaml::{self, TaggedYaml};
 use crate::syntax::{Yaml, env_file};
 use crate::{Note, Project};
 use long_forms::{LongForms, wrapped};
+pub(crate) use sources::DEFAULT_FILES;
 pub use sources::Sources;
 
 /// How deep `include` and `extends` may lead from one file or service to the next.
@@ -29,7 +30,7 @@ const MAX_DEPTH: usize = 32;
 
 /// Reads a project.
 pub(crate) fn project(sources: &Sources<'_>) -> Result<Project> {
-    let home = PathBuf::from(sources.variables.get(HOME_VARIABLE).map_or("/", String::as_str));
+    let home = sources.variables.get(HOME_VARIABLE).map(PathBuf::from);
     let (missing, notes) = Default::default();
     let loader = ProjectLoader { files: LimitedFiles::new(sources.access), home, missing, notes };
     let chosen = sources.choose(&loader)?;
@@ -46,7 +47,7 @@ pub(crate) fn project(sources: &Sources<'_>) -> Result<Project> {
 
 struct ProjectLoader<'a> {
     files: LimitedFiles<'a>,
-    home: PathBuf,
+    home: Option<PathBuf>,
     /// The variables that were used and have no value.
     missing: RefCell<BTreeSet<String>>,
     notes: RefCell<Vec<Note>>,
@@ -119,7 +120,7 @@ impl ProjectLoader<'_> {
             }
             self.interpolation(&[scope.variables]).document(document)?;
             budget.spend_value(document)?;
-            let base = BaseDirectory { directory: scope.directory, home: &self.home };
+            let base = BaseDirectory { directory: scope.directory, home: self.home.as_deref() };
             LongForms { base, budget, notes: &mut self.notes.borrow_mut() }.document(document)?;
             Ok(budget.spend_value(document)?)
         };
@@ -132,7 +133,7 @@ impl ProjectLoader<'_> {
 
     /// The projects of `include: [PATH]` or `include: [{ path, project_directory, env_file }]`.
     fn included(&self, entries: Option<Yaml>, scope: ProjectScope<'_>) -> Result<Yaml> {
-        let base = BaseDirectory { directory: scope.directory, home: &self.home };
+        let base = BaseDirectory { directory: scope.directory, home: self.home.as_deref() };
         let mut all = Yaml::mapping([]);
         for entry in entries.unwrap_or_default().into_items() {
             let mut entry = wrapped(entry, "path");

@@ -11,30 +11,15 @@ use crate::syntax::cost::VALUE_BYTES;
 pub(crate) fn parse(text: &str, outer: Interpolation<'_>, found: &mut Environment) -> Result<(), Problem> {
     let mut rest = text.trim_start();
     while !rest.is_empty() {
-        let statement = rest;
-        let error = |reason: &dyn ToString| {
-            let line = 1 + text[..text.len() - statement.len()].matches('\n').count();
-            Problem::Syntax { line, reason: reason.to_string() }
-        };
+        let error = |reason: &dyn ToString| syntax_error(text, rest, reason);
         outer.budget.spend(VALUE_BYTES)?;
-        if rest.starts_with('#') {
-            rest = split_line(rest).1.trim_start();
-            continue;
-        }
-        let named = rest.strip_prefix("export").filter(|after| after.starts_with([' ', '\t'])).unwrap_or(rest);
-        let (name, after) = named.split_at(named.find(['=', ':', '\n']).unwrap_or(named.len()));
-        let name = name.trim();
-        if !name.chars().all(|character| character.is_alphanumeric() || "_.-[]".contains(character)) {
-            return Err(error(&"write it like NAME=value"));
-        }
-        let (value, after) = match after.strip_prefix(['=', ':']) {
-            None => (outer.value(name).map(str::to_owned), after),
+        let (Statement { name, value }, after) = statement(rest).map_err(|reason| error(&reason))?;
+        let value = match value {
+            None => outer.value(name).map(str::to_owned),
             Some(written) => {
-                let (value, after) =
-                    value(written).ok_or_else(|| error(&"the quotation mark at the end is missing"))?;
                 let scopes = [outer.scopes, &[&*found]].concat();
-                let value = Interpolation { scopes: &scopes, ..outer }.text(&value);
-                (Some(value.map_err(|problem| error(&problem))?), after)
+                let value = Interpolation { scopes: &scopes, ..outer }.text(&written);
+                Some(value.map_err(|problem| error(&problem))?)
             }
         };
         if let Some(value) = value.filter(|_| !name.is_empty()) {
@@ -44,6 +29,69 @@ pub(crate) fn parse(text: &str, outer: Interpolation<'_>, found: &mut Environmen
         rest = after.trim_start();
     }
     Ok(())
+}
+
+/// A file with variables, in which those of `changes` replace the ones with their names. New ones are at its end.
+///
+/// ```
+/// let merged = skep_compose::merge_variables("A='two\nlines'\nURL=db/$A\n", "C=3\nA=1");
+/// assert_eq!(merged.ok().as_deref(), Some("A=1\nURL=db/$A\nC=3\n"));
+/// ```
+///
+/// # Errors
+/// A line of `changes` is malformed. If one of `stored` is, that file is dropped, because nobody can correct it.
+pub fn merge_variables(stored: &str, changes: &str) -> Result<String, Problem> {
+    let mut merged = statements(stored).unwrap_or_default();
+    for (name, text) in statements(changes)? {
+        // Later variables may refer to it.
+        match merged.iter().position(|(own, _)| *own == name) {
+            Some(place) => {
+                merged.retain(|(own, _)| *own != name);
+                merged.insert(place, (name, text));
+            }
+            None => merged.push((name, text)),
+        }
+    }
+    Ok(merged.into_iter().flat_map(|(_, text)| [text, "\n"]).collect())
+}
+
+/// The name and the whole text of each variable.
+fn statements(text: &str) -> Result<Vec<(&str, &str)>, Problem> {
+    let (mut rest, mut found) = (text.trim_start(), Vec::new());
+    while !rest.is_empty() {
+        let (Statement { name, .. }, after) = statement(rest).map_err(|reason| syntax_error(text, rest, &reason))?;
+        found.extend((!name.is_empty()).then(|| (name, rest[..rest.len() - after.len()].trim_end())));
+        rest = after.trim_start();
+    }
+    Ok(found)
+}
+
+struct Statement<'a> {
+    /// Empty for a comment.
+    name: &'a str,
+    /// With its references to other variables.
+    value: Option<String>,
+}
+
+/// The statement at the beginning of a text, and the text after it.
+fn statement(text: &str) -> Result<(Statement<'_>, &str), &'static str> {
+    if text.starts_with('#') {
+        return Ok((Statement { name: "", value: None }, split_line(text).1));
+    }
+    let named = text.strip_prefix("export").filter(|after| after.starts_with([' ', '\t'])).unwrap_or(text);
+    let (name, after) = named.split_at(named.find(['=', ':', '\n']).unwrap_or(named.len()));
+    let name = name.trim();
+    if !name.chars().all(|character| character.is_alphanumeric() || "_.-[]".contains(character)) {
+        return Err("write it like NAME=value");
+    }
+    let Some(written) = after.strip_prefix(['=', ':']) else { return Ok((Statement { name, value: None }, after)) };
+    let (value, after) = value(written).ok_or("the quotation mark at the end is missing")?;
+    Ok((Statement { name, value: Some(value) }, after))
+}
+
+/// `rest`: the end of `text`, from the statement with the error.
+fn syntax_error(text: &str, rest: &str, reason: &dyn ToString) -> Problem {
+    Problem::Syntax { line: 1 + text[..text.len() - rest.len()].matches('\n').count(), reason: reason.to_string() }
 }
 
 /// Like [`parse`], for `format: raw`: each value is the rest of its line.
