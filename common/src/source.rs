@@ -15,3 +15,14 @@ pub fn git_sync_name(stack: &str) -> String {
 pub fn webhook_address(host: &str, stack: &str) -> String {
     format!("{host}/{stack}")
 }
+
+/// The directory in which a Git sync service has the files of a commit.
+pub const CHECKOUT_DIRECTORY: &str = "/tmp/repository";
+
+/// Begins the line with which the log of a Git sync service starts an attempt.
+pub const BUILD_LOG_START: &str = "Reading commit ";
+
+/// The line with which that log ends an attempt that has got a revision.
+pub fn build_log_end(commit: &str, revision: u64) -> String {
+    format!("Commit {commit} is revision {revision}")
+}

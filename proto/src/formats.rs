@@ -25,6 +25,9 @@ pub const VOLUME_CATALOGUE: u32 = 7;
 /// The wire version from which routers report replays and failing routes.
 pub const REPLAYS: u32 = 7;
 
+/// The wire version from which revisions store their project, their overrides and the details of their commit.
+pub const STACK_INPUTS: u32 = 7;
+
 /// The oldest wire version that Skep works with.
 pub const OLDEST_WIRE: u32 = 6;
 

@@ -23,9 +23,10 @@ use crate::v1::{
     NotificationTarget, OrderHistory, Placement, Platform, ProbeNodeRequest, RemovedNode, Replacement,
     ReportImageRequest, Resources, RestartHistory, RestartPolicy, Rights, RootCa, RootRotation, RouterSettings,
     Routing, RoutingSettings, Secret, SecretReference, SecretSpec, Service, ServiceEndpoint, ServiceFailures,
-    ServiceSpec, SourceAccess, SourceAttempt, SourceSettings, Stack, StackDeployment, StackFile, StackGrants,
-    StackNetwork, StackRevision, StackService, StackSource, StackWork, SwarmAttachment, Task, TaskChange, TaskNetwork,
-    TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus, VirtualIp, Volume, VolumeMove,
+    ServiceSpec, SettingValue, SourceAccess, SourceAttempt, SourceSettings, Stack, StackDeployment, StackEdit,
+    StackFile, StackGrants, StackNetwork, StackObject, StackOverride, StackRevision, StackService, StackSetting,
+    StackSource, StackWork, SwarmAttachment, Task, TaskChange, TaskNetwork, TaskSpec, TaskStatus, TaskStatusReport,
+    UpdateConfig, UpdateStatus, VirtualIp, Volume, VolumeMove,
 };
 
 macro_rules! getters {
@@ -64,6 +65,10 @@ getters! {
     StackService { spec: ServiceSpec }
     StackNetwork { spec: NetworkSpec }
     StackFile { annotations: Annotations }
+    StackSetting { object: StackObject }
+    StackEdit { setting: StackSetting }
+    StackOverride { setting: StackSetting }
+    SettingValue { setting: StackSetting }
     StackRevision { meta: Meta }
     StackSource { meta: Meta, settings: SourceSettings, attempt: SourceAttempt }
     SourceAccess { source: StackSource }

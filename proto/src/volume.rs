@@ -51,7 +51,9 @@ impl Volume {
     /// Whether no task may start on the volume, because a move needs its files to stay unchanged, or a recovery is
     /// about to replace them.
     pub fn blocks_tasks(&self) -> bool {
-        self.moving.as_ref().is_some_and(|moving| moving.is_recovery || moving.phase() != MovePhase::Copying)
+        let blocks =
+            |moving: &VolumeMove| moving.purpose() == MovePurpose::Recover || moving.phase() != MovePhase::Copying;
+        self.moving.as_ref().is_some_and(blocks)
     }
 }
 
@@ -68,6 +70,8 @@ pub enum MovePurpose {
     Adopt,
     /// A backup or a copy of the target, as [`Volume::recovery`] says.
     Recover,
+    /// A backup, in place of the data that its tasks use.
+    Restore,
 }
 
 impl VolumeMove {
@@ -75,6 +79,8 @@ impl VolumeMove {
     pub fn purpose(&self) -> MovePurpose {
         if self.is_failover {
             MovePurpose::Failover
+        } else if self.is_restore {
+            MovePurpose::Restore
         } else if self.is_recovery {
             MovePurpose::Recover
         } else if self.adopt {

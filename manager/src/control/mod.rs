@@ -431,6 +431,7 @@ control_calls! {
         get_config(GetRequest) -> Config = secrets::get_config;
         list_configs(ListConfigsRequest) -> ListConfigsResponse = secrets::list_configs;
         get_stack(GetRequest) -> StackView = stacks::get;
+        get_stack_settings(GetRequest) -> StackSettings = stacks::settings;
         get_source_access(SourceAccessRequest) -> SourceAccess = stacks::source_access;
         list_stacks(ListStacksRequest) -> ListStacksResponse = stacks::list;
         list_routes(Empty) -> ListRoutesResponse = routes::list;

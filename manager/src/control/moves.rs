@@ -25,9 +25,12 @@ pub(super) async fn start(
     };
     let plan = |state: &State| {
         let target = find_node(state, &request.node)?;
-        let started = match request.recovery.is_empty() {
-            true => moves::start(state, &request.volume, &target, mode, &call.id, now()),
-            false => moves::recovery::start(state, &request.recovery, &target, &call.id, now()),
+        let started = match request.recovery.first_key_value() {
+            None => moves::start(state, &request.volume, &target, mode, &call.id, now()),
+            Some((volume, source)) if request.is_restore => {
+                moves::recovery::start_restore(state, (volume, source), &call.id, now())
+            }
+            Some(_) => moves::recovery::start(state, &request.recovery, &target, &call.id, now()),
         };
         started.map(|(actions, record)| (actions, moves::view(state, record))).map_err(refusal)
     };

@@ -10,7 +10,7 @@ use skep_proto::id::ServiceId;
 use skep_proto::v1::{
     DeployDecision, DeployStackRequest, DeployStackResponse, GetRequest, HealthRequest, ListStacksRequest,
     ListStacksResponse, RemoveStackResponse, SourceAccess, SourceAccessRequest, SourceChange, SourceChangeResponse,
-    StackView,
+    StackSettings, StackView,
 };
 use skep_stacks::stack::source::{self, NewValues};
 use skep_stacks::stack::{self, Prepared};
@@ -122,6 +122,11 @@ pub(super) async fn change_source(
 /// One stack by its name.
 pub(super) async fn get(control: &Control, request: GetRequest) -> Result<StackView, Status> {
     stack::view(&control.current().await?.state, &request.reference).map_err(errors::stack)
+}
+
+/// The variables, secrets and configs of a stack.
+pub(super) async fn settings(control: &Control, request: GetRequest) -> Result<StackSettings, Status> {
+    stack::settings(&control.current().await?.state, &request.reference).map_err(errors::stack)
 }
 
 /// All stacks.

@@ -158,6 +158,10 @@ impl IncomingMove {
     /// Makes sure that this node has the chosen copy of each volume.
     async fn prepare(&self, order: &MoveOrder) -> Result<(), Error> {
         for volume in &order.volumes {
+            // The managers have stopped the tasks. Any other container would block the switch, which can't be undone.
+            if order.phase() == MovePhase::LastCopy {
+                self.moves.engine.containers().require_no_running_user(&volume.name)?;
+            }
             match preparation(volume, &self.local_copies(volume).await?) {
                 Preparation::Ready => {}
                 Preparation::Missing => return Err(Error::NoCopy(volume.name.clone())),

@@ -157,7 +157,8 @@ impl Permit {
     /// Checks what the steps of a deployment don't. It precedes the dry run, whose answer tells whether a secret has
     /// some content.
     pub fn check_document(&self, stack: &str, document: &StackDocument) -> Result<(), Denial> {
-        let StackDocument { services: _, networks: _, secrets, configs, external_volumes } = document;
+        let StackDocument { services: _, networks: _, secrets, configs, external_volumes, kept_secrets: _, project: _ } =
+            document;
         let secrets = secrets.iter().map(|secret| (ObjectKind::Secret, secret.annotations().clone()));
         for (kind, mut annotations) in
             secrets.chain(configs.iter().map(|config| (ObjectKind::Config, config.annotations().clone())))

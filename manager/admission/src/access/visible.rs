@@ -162,6 +162,18 @@ impl Visible for v1::StackView {
     }
 }
 
+impl Visible for v1::StackSettings {
+    const KIND: &str = "stack";
+
+    fn visible(mut self, permit: &Permit) -> Option<Self> {
+        if !permit.sees_values(Some(&self.stack)) {
+            self.project.clear();
+            self.settings.iter_mut().flat_map(|setting| &mut setting.value).for_each(|value| HIDDEN.clone_into(value));
+        }
+        permit.sees(Some(&self.stack)).then_some(self)
+    }
+}
+
 impl Visible for v1::ServiceFailures {
     const KIND: &str = "service";
 

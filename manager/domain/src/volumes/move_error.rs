@@ -10,6 +10,11 @@ use crate::volumes::moves::{MAX_MOVES, MAX_VOLUMES};
 pub enum MoveError {
     #[error("{}", Hinted::new(format!("volume {} not found", .0), "\"skep volume ls --all\" lists the volumes"))]
     NotFound(String),
+    #[error("{}", Hinted::new(
+        format!("volume {} can't be restored while it is in use: only a plain volume of a single task can", .0),
+        "stop its services and restore it with --force, or restore the backup into a new volume",
+    ))]
+    NotRestorable(String),
     #[error("volume {0} is shared, so tasks can use it on all nodes")]
     Shared(String),
     #[error("{}", Hinted::new(format!("volume {volume} exists on several nodes: {nodes}"), adopt_hint(volume)))]

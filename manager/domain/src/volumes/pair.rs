@@ -179,7 +179,7 @@ impl<'a> Pair<'a> {
         let complains = facts(self.state, self.primary_id(), |facts| facts.unanswered_epochs.contains(&epoch));
         let (epoch, is_fenced) = match epoch {
             // The standby may have reported the end of the lease already.
-            _ if self.moving().is_some_and(|record| record.adopt) => (epoch, is_fenced),
+            _ if self.moving().is_some_and(|record| record.adopt && !record.is_restore) => (epoch, is_fenced),
             0 if is_wanted && self.is_current() => (now.as_ns(), false),
             _ if epoch == 0 || !is_wanted || complains => (0, false),
             _ => (epoch, is_fenced || self.report.epoch == epoch),

@@ -257,10 +257,8 @@ fn record(draft: &mut Draft<'_>, mounters: &Mounters<'_>, consumer: Consumer<'_>
 
 /// An adopted copy belongs to the slot that uses it now. The other slots that had it do not return to it.
 fn release_slots(draft: &mut Draft<'_>, consumer: Consumer<'_>, slot: u64, volume: &Volume) {
-    let Some(adoption) = volume.last_move.as_ref().filter(|record| record.adopt && record.phase() == MovePhase::Done)
-    else {
-        return;
-    };
+    let last = volume.last_move.as_ref().filter(|record| record.phase() == MovePhase::Done);
+    let Some(adoption) = last.filter(|record| record.adopt && !record.is_restore) else { return };
     let (view, own) = (draft.state.clone(), slot_id(consumer.name(), slot, volume.name()));
     for other in view.volumes_with_prefix(volume.name()).take_while(|other| other.name() == volume.name()) {
         let is_earlier = other.service() == Some(consumer.name()) && other.meta().created_ns < adoption.started_ns;

@@ -34,8 +34,8 @@ fn not_following(state: &State, source: &StackSource, now: UnixTime) -> Option<F
     };
     let polled = UnixTime::from_ns(source.polled_ns);
     if source.is_paused {
-        let hint = format!("fix the branch, then resume: skep stack follow {name}");
-        Some(finding("Git sync was paused by a manual rollback or removal").notice().hint(hint))
+        let hint = format!("to resume and deploy the newest commit: skep stack follow {name}");
+        Some(finding("Git sync is paused").notice().hint(hint))
     } else if state.service_named(&git_sync).is_none() {
         let hint = format!("skep stack follow {name}, or: skep stack unfollow {name}");
         Some(finding(&format!("service {git_sync} was removed")).hint(hint))
@@ -56,7 +56,8 @@ fn refusal(source: &StackSource) -> Option<Finding> {
     let (name, attempt) = (&source.id, source.attempt());
     let message = format!("stack {name}: {}", commit_not_deployed(&attempt.commit, &attempt.refusal));
     let again = if attempt.retry_ns == 0 { "to retry" } else { "it will be retried; to retry now" };
-    let hint = format!("skep service logs --since 1h {}; {again}: skep stack follow {name}", git_sync_name(name));
+    let hint =
+        format!("{again}: skep stack follow {name}; for details: skep service logs --since 1h {}", git_sync_name(name));
     let found = Finding::new(&subjects::stack(name), CommitRefused, message).hint(hint);
     (attempt.refusals > 0 && !source.is_paused).then_some(found)
 }

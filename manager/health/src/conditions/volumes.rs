@@ -166,6 +166,7 @@ fn last_move(
             MovePurpose::Failover => {
                 moving_finding(&format!("is failing over to {target}: waiting for the primary's lease to expire"))
             }
+            MovePurpose::Restore => moving_finding("is being restored from a backup").notice(),
             MovePurpose::Recover => moving_finding(&format!("is being recovered on {target}")),
             MovePurpose::Move | MovePurpose::Adopt => moving_finding(&format!("is moving to {target}")).notice(),
         };
@@ -191,6 +192,8 @@ fn last_move(
     }
     let failed = volume.last_move.as_ref().filter(|last| last.phase() == MovePhase::Failed)?;
     let at = UnixTime::from_ns(failed.checked_ns);
-    let found = finding(ConditionKind::MoveFailed, &explained("was not moved", &failed.error));
-    (now.since(at) < FAILED_MOVE_SHOWN).then(|| found.notice().since(at))
+    let failure = |what: &str| finding(ConditionKind::MoveFailed, &explained(what, &failed.error)).since(at);
+    // A user who has asked for a restore may believe that the old data is back.
+    let found = if failed.is_restore { failure("was not restored") } else { failure("was not moved").notice() };
+    (now.since(at) < FAILED_MOVE_SHOWN).then_some(found)
 }

@@ -13,6 +13,7 @@ use skep_domain::volumes::move_error::MoveError;
 use skep_domain::volumes::moves::absence;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{MovePhase, MoveReport, NodeState, VolumeMove};
+use skep_proto::volume::MovePurpose;
 
 /// The most passes while the users run. Each is a quarter smaller than the one before, or it is the last.
 const MAX_PASSES: u32 = 8;
@@ -105,7 +106,7 @@ impl MoveStep<'_> {
         }
         let is_within_node = record.source_node_id == record.target_node_id;
         // Its data is newer than any copy.
-        if let Some(volume) = self.known.served_volume.clone().filter(|_| record.is_recovery) {
+        if let Some(volume) = self.known.served_volume.clone().filter(|_| record.purpose() == MovePurpose::Recover) {
             return Err(MoveFailure(MoveError::NotLost { volume, node: source.name.clone() }.to_string()));
         }
         let is_complete = target.report.completed_pass == record.pass;
@@ -120,7 +121,7 @@ impl MoveStep<'_> {
             self.require_place()?;
         }
         // A node can't replace a volume that is in use.
-        let has_to_stop_users = record.is_recovery && is_within_node && self.known.user.is_some();
+        let has_to_stop_users = record.is_restore || record.is_recovery && is_within_node && self.known.user.is_some();
         match (record.phase(), &self.known.user) {
             (MovePhase::Copying, _) if !is_complete => self.unless_stalled(COPY_STALL),
             (MovePhase::Copying, _) if has_to_stop_users => self.advance(MovePhase::Stopping),

@@ -72,6 +72,9 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
         let leaves_lost_node =
             next.is_recovery && next.standby_id.is_empty() && active.record.phase() != MovePhase::Switched;
         match next.phase() {
+            MovePhase::Stopping if next.is_restore => {
+                users.iter().for_each(|task| draft.dismiss(task, "a backup is being restored into its volume"))
+            }
             MovePhase::Stopping => {
                 users.iter().for_each(|task| draft.dismiss(task, "its volume is moving to another node"))
             }

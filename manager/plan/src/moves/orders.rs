@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_common::labels::BackupPlan;
 use skep_domain::verification::is_available;
 use skep_domain::volumes::moves::{ActiveMove, active};
 use skep_domain::volumes::{self, Mounters};
@@ -78,7 +79,12 @@ fn moved(state: &State, volume: &Volume, record: &VolumeMove) -> MovedVolume {
     let (name, labels, created_ns) = (volume.name().to_owned(), volume.labels.clone(), on_source.created_ns);
     let mut moved = MovedVolume { name, labels, created_ns, source: volume.recovery.clone(), ..MovedVolume::default() };
     let source = volume.recovery.as_ref().and_then(|source| source.copy.as_ref());
-    if matches!(source, Some(Source::Snapshot(_) | Source::Empty(_))) {
+    if record.is_restore {
+        // It stays the same volume, so its backups go on as before. A user may have changed their plan on the node.
+        let of_mounts = BackupPlan::labels(&volume.labels);
+        moved.labels.retain(|label, _| !of_mounts.contains_key(label));
+        moved.labels.extend(volume.backup_labels.clone());
+    } else if matches!(source, Some(Source::Snapshot(_) | Source::Empty(_))) {
         // The backups of the new volume must not push out those of the lost one, which may be newer.
         moved.created_ns = 0;
         let users = Mounters::new(state).of_volume(volume);

@@ -276,7 +276,7 @@ fn require_newest(state: &State, volume: &Volume) -> Result<(), MoveError> {
 
 /// Refuses to interrupt a job such as a migration. One with a schedule does not count, because it might always be
 /// running.
-fn require_no_job(state: &State, volume: &Volume) -> Result<(), MoveError> {
+pub(super) fn require_no_job(state: &State, volume: &Volume) -> Result<(), MoveError> {
     let running = volumes::users(state, volume).into_iter().filter(|task| task.job && task.in_service());
     let mut jobs = running.filter_map(|task| state.service(task.service_id()));
     jobs.find(|job| state.settings(job).schedule.is_none())

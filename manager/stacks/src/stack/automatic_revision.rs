@@ -9,17 +9,13 @@ use std::collections::BTreeSet;
 use skep_domain::rollout::MANAGERS;
 use skep_proto::image;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{
-    ConfigSpec, DeployDecision, DeployStackRequest, Rights, SecretSpec, Stack, StackDocument, StackObject,
-    StackObjectKind as Kind, StackRevision,
-};
+use skep_proto::v1::{DeployDecision, DeployStackRequest, Rights, Stack, StackDocument, StackRevision};
 use skep_state::State;
 
-use super::content::{self, FileVersion};
 use super::error::Error;
 use super::followed_images::is_companion;
-use super::history;
 use super::request::{Prepared, prepare};
+use super::{content, history, inputs};
 
 /// The names of the services that the files of the newest revision have.
 pub(crate) fn defined_services(state: &State, stack: &Stack) -> BTreeSet<String> {
@@ -42,7 +38,7 @@ pub(crate) fn create_automatic_revision(
     ids: &mut dyn FnMut() -> String,
 ) -> Result<(Prepared, bool), Error> {
     let defined = defined(state, stack);
-    let mut present = present(state, &defined);
+    let mut present = content::present(state, &stack.id, &defined);
     let has_digest = content::is_same(defined, &present);
     let note = if has_digest {
         let services = present.services.iter_mut();
@@ -54,7 +50,9 @@ pub(crate) fn create_automatic_revision(
     } else {
         "changes made since the last deployment".to_owned()
     };
-    let request = DeployStackRequest { document: Some(document(state, present)), note, rights, ..repeated(stack) };
+    let project = stack.newest().map(|newest| inputs::of(state, newest).project).unwrap_or_default();
+    let document = Some(StackDocument { project, ..content::document(state, present) });
+    let request = DeployStackRequest { document, note, rights, ..repeated(stack) };
     let prepared = prepare(state, &request, MANAGERS, now, ids)?;
     if prepared.answer.decision() != DeployDecision::Started {
         let hint = format!("review the plan and deploy it manually: skep stack deploy {}", stack.id);
@@ -68,33 +66,6 @@ fn defined(state: &State, stack: &Stack) -> StackRevision {
     stack.newest().map(|newest| content::defined(state, newest)).unwrap_or_default()
 }
 
-/// The objects of a content as they are now.
-fn present(state: &State, defined: &StackRevision) -> StackRevision {
-    let objects: Vec<StackObject> = content::objects(defined).into_iter().map(|(object, _)| object).collect();
-    let mut present = StackRevision::default();
-    content::capture(state, &mut present, &objects, false);
-    for service in &mut present.services {
-        let stored = defined.services.iter().find(|stored| stored.name() == service.name());
-        service.depends_on = stored.map(|stored| stored.depends_on.clone()).unwrap_or_default();
-    }
-    present
-}
-
-fn document(state: &State, StackRevision { services, networks, files, .. }: StackRevision) -> StackDocument {
-    let networks = networks.into_iter().filter_map(|network| network.spec).collect();
-    let mut document = StackDocument { services, networks, ..StackDocument::default() };
-    for version in files.iter().filter_map(|file| FileVersion::by_id(state, file.kind(), &file.version_id)) {
-        let FileVersion { kind, annotations, data, templating, .. } = version;
-        let annotations = Some(annotations);
-        if kind == Kind::Secret {
-            document.secrets.push(SecretSpec { annotations, data, templating });
-        } else {
-            document.configs.push(ConfigSpec { annotations, data, templating });
-        }
-    }
-    document
-}
-
 /// A request with the commit and the settings with which the present content was deployed.
 fn repeated(stack: &Stack) -> DeployStackRequest {
     let provenance = stack.newest().and_then(|newest| newest.provenance.as_ref());
@@ -102,6 +73,7 @@ fn repeated(stack: &Stack) -> DeployStackRequest {
     DeployStackRequest {
         name: stack.id.clone(),
         commit: provenance.map(|provenance| provenance.commit.clone()).unwrap_or_default(),
+        commit_details: provenance.and_then(|provenance| provenance.details.clone()),
         keeps_failure,
         // No user watches the minutes after this deployment.
         undoes_late_failure: !keeps_failure,

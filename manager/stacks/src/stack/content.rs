@@ -10,7 +10,7 @@ use skep_proto::id::{Id, StackRevisionId};
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
     Annotations, Config, ConfigSpec, Driver, Meta, Network, Secret, SecretSpec, Service, ServiceSpec, StackDeployment,
-    StackFile, StackNetwork, StackObject, StackRevision, StackService, object,
+    StackDocument, StackFile, StackNetwork, StackObject, StackRevision, StackService, object,
 };
 use skep_state::State;
 
@@ -248,6 +248,36 @@ pub(super) fn capture(state: &State, content: &mut StackRevision, objects: &[Sta
             }
         }
     }
+}
+
+/// The objects of a content as they are now. Another stack may have taken the name of one that was removed.
+pub(super) fn present(state: &State, stack: &str, defined: &StackRevision) -> StackRevision {
+    let own = members(state, stack);
+    let mut wanted: Vec<StackObject> = objects(defined).into_iter().map(|(object, _)| object).collect();
+    wanted.retain(|object| own.contains(object));
+    let mut present = StackRevision::default();
+    capture(state, &mut present, &wanted, false);
+    for service in &mut present.services {
+        let stored = defined.services.iter().find(|stored| stored.name() == service.name());
+        service.depends_on = stored.map(|stored| stored.depends_on.clone()).unwrap_or_default();
+    }
+    present
+}
+
+/// The document that describes a content.
+pub(super) fn document(state: &State, StackRevision { services, networks, files, .. }: StackRevision) -> StackDocument {
+    let networks = networks.into_iter().filter_map(|network| network.spec).collect();
+    let mut document = StackDocument { services, networks, ..StackDocument::default() };
+    for version in files.iter().filter_map(|file| FileVersion::by_id(state, file.kind(), &file.version_id)) {
+        let FileVersion { kind, annotations, data, templating, .. } = version;
+        let annotations = Some(annotations);
+        if kind == Kind::Secret {
+            document.secrets.push(SecretSpec { annotations, data, templating });
+        } else {
+            document.configs.push(ConfigSpec { annotations, data, templating });
+        }
+    }
+    document
 }
 
 /// A specification as a revision has it. It has names instead of ids, because an object that is pruned and restored

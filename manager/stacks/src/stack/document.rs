@@ -28,7 +28,7 @@ pub(super) fn read(
     document: &StackDocument,
     ids: &mut dyn FnMut() -> String,
 ) -> Result<(StackRevision, Vec<FileVersion>), Error> {
-    let StackDocument { services, networks, secrets, configs, external_volumes } = document;
+    let StackDocument { services, networks, secrets, configs, external_volumes, .. } = document;
     let count = services.len() + networks.len() + secrets.len() + configs.len();
     if count > MAX_OBJECTS {
         let message = format!("the stack has {count} objects; {MAX_OBJECTS} are allowed");

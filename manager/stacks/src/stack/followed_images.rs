@@ -20,16 +20,16 @@ type ContainersByImage<'a> = BTreeMap<String, BTreeMap<&'a str, &'a ContainerSpe
 /// Replaces what the tags mean now by the digests that the stack has, so that a request shortens no delay.
 ///
 /// # Errors
-/// The request is for a commit, and an automatic revision has begun since the Git sync service got it. A commit has one
-/// attempt, and would fail with that image.
+/// The request is for a commit, and an automatic revision or an edit has begun since the Git sync service got it. A
+/// commit has one attempt, and would fail with that image or setting.
 pub(super) fn keep_digests(
     state: &State,
     stack: &Stack,
     request: &DeployStackRequest,
     given: &mut StackRevision,
 ) -> Result<(), Error> {
-    if request.attempt != 0 && stack.deploying().is_some_and(history::is_automatic_revision) {
-        let message = format!("stack {} is deploying a new image, so the commit has to wait", stack.id);
+    if request.attempt != 0 && stack.deploying().is_some_and(history::delays_commits) {
+        let message = format!("stack {} is deploying a new image or setting, so the commit has to wait", stack.id);
         return Err(Error::refused(message, format!("skep stack wait {}", stack.id)));
     }
     let mut names = followed_names(state, given);

@@ -35,11 +35,27 @@ pub(super) fn is_automatic_revision(deployment: &StackDeployment) -> bool {
     deployment.author == MANAGERS && deployment.restores == 0
 }
 
-/// The last revision that a user or a commit has asked for, if it has failed. Automatic revisions and the rollbacks of
-/// the managers correct nothing in its files.
+/// Whether a commit has to wait for the end of this deployment. If the commit failed, its rollback would undo the
+/// edit; and a new image could be the cause of that failure.
+pub(super) fn delays_commits(deployment: &StackDeployment) -> bool {
+    is_automatic_revision(deployment) || is_edit(deployment)
+}
+
+pub(super) fn is_edit(deployment: &StackDeployment) -> bool {
+    deployment.provenance.as_ref().is_some_and(|provenance| provenance.is_edit)
+}
+
+/// The last files or rollback that a user or a commit has asked for, if that has failed. Automatic revisions and the
+/// rollbacks of the managers correct nothing in its files. An edit does so only if it builds on them.
 pub fn failed_request(stack: &Stack) -> Option<&StackDeployment> {
-    let last = stack.deployments.iter().find(|deployment| deployment.author != MANAGERS)?;
-    matches!(last.result(), DeploymentResult::Failed | DeploymentResult::RolledBack).then_some(last)
+    let requests = || stack.deployments.iter().filter(|deployment| deployment.author != MANAGERS);
+    let last = requests().find(|deployment| !is_edit(deployment))?;
+    let is_edited = requests().next().is_some_and(is_edit);
+    match last.result() {
+        DeploymentResult::RolledBack => Some(last),
+        DeploymentResult::Failed if !is_edited => Some(last),
+        _ => None,
+    }
 }
 
 /// The `keeps_failure` and `timeout_ns` of the next automatic revision: those with which the present content was
@@ -252,8 +268,9 @@ pub(super) fn roll_back(
 
 /// Gives a rollback the note and the commit of its target, so that the newest revision says what runs.
 fn inherit_provenance(rollback: &mut StackDeployment, target: &StackDeployment) {
-    let commit = target.provenance.as_ref().map(|provenance| provenance.commit.clone()).unwrap_or_default();
-    rollback.provenance = Some(StackProvenance { commit, rollback_note: std::mem::take(&mut rollback.note) });
+    let StackProvenance { commit, details, .. } = target.provenance.clone().unwrap_or_default();
+    let rollback_note = std::mem::take(&mut rollback.note);
+    rollback.provenance = Some(StackProvenance { commit, details, rollback_note, ..StackProvenance::default() });
     if rollback.note.is_empty() {
         rollback.note.clone_from(&target.note);
     }

@@ -7,8 +7,8 @@ use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     Action, DeployDecision, DeployStackRequest, DeployStackResponse, DeploymentResult, Service, ServiceProgress,
-    ServiceSpec, Stack, StackDeployment, StackDocument, StackObject, StackObjectKind as Kind, StackProvenance,
-    StackRevision,
+    ServiceSpec, Stack, StackDeployment, StackDocument, StackInputs, StackObject, StackObjectKind as Kind,
+    StackProvenance, StackRevision, StackSource,
 };
 use skep_state::State;
 
@@ -16,6 +16,7 @@ use super::apply::Goal;
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::error::{Error, check_name};
 use super::failure;
+use super::inputs::{self, Resolved};
 use super::preview::{self, Preview};
 use super::{content, document, feasibility, followed_images, history, source, takeover};
 
@@ -47,15 +48,33 @@ pub fn prepare(
     now: UnixTime,
     ids: &mut dyn FnMut() -> String,
 ) -> Result<Prepared, Error> {
-    if let Some(permit) = request.rights.as_ref().map(|rights| Permit::new(state, rights)) {
-        permit.require(Right::Deploy, &request.name)?;
-        request.document.iter().try_for_each(|document| permit.check_document(&request.name, document))?;
+    if request.plans_git_sync {
+        let (state, request, missing_ports) = source::as_git_sync(state, request)?;
+        let Prepared { answer, .. } = prepare_as_given(&state, &request, author, now, ids)?;
+        return Ok(Prepared { answer: DeployStackResponse { missing_ports, ..answer }, ..Prepared::default() });
     }
+    prepare_as_given(state, request, author, now, ids)
+}
+
+fn prepare_as_given(
+    state: &State,
+    request: &DeployStackRequest,
+    author: &str,
+    now: UnixTime,
+    ids: &mut dyn FnMut() -> String,
+) -> Result<Prepared, Error> {
+    let permit = request.rights.as_ref().map(|rights| Permit::new(state, rights));
+    permit.iter().try_for_each(|permit| permit.require(Right::Deploy, &request.name))?;
     let mut stack = stored(state, &request.name)?;
     let newest = history::next_number(&stack) - 1;
     if let Some(expected) = request.expected_revision.filter(|expected| *expected != newest) {
         let message = format!("stack {} is at revision {newest}, not {expected}; nothing was changed", stack.id);
         return Err(Error::refused(message, "review the plan again"));
+    }
+    let Resolved { request, inputs, notes } = inputs::resolve(state, &stack, request)?;
+    let request = request.as_ref();
+    if let Some((permit, document)) = permit.zip(request.document.as_ref()) {
+        permit.check_document(&request.name, document)?;
     }
     let deployment = StackDeployment {
         author: author.to_owned(),
@@ -65,11 +84,11 @@ pub fn prepare(
         undoes_late_failure: request.undoes_late_failure,
         timeout_ns: request.timeout_ns,
         rights: request.rights.clone(),
-        provenance: provenance(&request.commit)?,
+        provenance: provenance(state, request)?,
         ..StackDeployment::default()
     };
     let (mut staged, mut answer) = match &request.document {
-        Some(document) => deploy(state, &mut stack, deployment, (request, document), ids)?,
+        Some(document) => deploy(state, &mut stack, deployment, (request, document, &inputs), ids)?,
         None => {
             let restores = target(state, &stack, request.restores)?;
             let restored = stack.deployment(restores).cloned();
@@ -82,6 +101,7 @@ pub fn prepare(
             (Vec::new(), DeployStackResponse { restores: restored, ..answer(preview, decision) })
         }
     };
+    answer.notes.extend(notes);
     if request.dry_run {
         answer.set_decision(DeployDecision::Planned);
     }
@@ -111,7 +131,11 @@ fn source_action(
     if request.attempt != 0 {
         return changes.then(|| source::accept(state, name, request.attempt, answer.revision)).transpose();
     }
-    let Some(followed) = source::view(state, name).filter(|source| !source.is_paused) else { return Ok(None) };
+    // The next commit keeps what an edit changes.
+    let is_affected = request.edits.is_empty() && !request.plans_git_sync;
+    let Some(followed) = source::view(state, name).filter(|source| is_affected && !source.is_paused) else {
+        return Ok(None);
+    };
     let (url, is_rollback, attempt) = (&followed.settings().url, request.document.is_none(), followed.attempt());
     // An administrator deploys what the Git sync service could not.
     let is_that_commit = attempt.refusals > 0 && request.commit.split('-').next() == Some(&attempt.commit);
@@ -125,10 +149,11 @@ fn source_action(
     Ok(source::pause(state, name).filter(|_| is_rollback && changes))
 }
 
-/// Validates the commit of a request. `None`: it has none.
-fn provenance(commit: &str) -> Result<Option<StackProvenance>, Error> {
+/// Validates the commit of a request. `None`: nothing is known about the origin of its content.
+fn provenance(state: &State, request: &DeployStackRequest) -> Result<Option<StackProvenance>, Error> {
+    let (commit, is_edit) = (request.commit.as_str(), !request.edits.is_empty());
     if commit.is_empty() {
-        return Ok(None);
+        return Ok(is_edit.then(|| StackProvenance { is_edit, ..StackProvenance::default() }));
     }
     let id = commit.strip_suffix("-dirty").unwrap_or(commit);
     if !COMMIT_DIGITS.contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -138,7 +163,12 @@ fn provenance(commit: &str) -> Result<Option<StackProvenance>, Error> {
             hint,
         ));
     }
-    Ok(Some(StackProvenance { commit: commit.to_owned(), ..StackProvenance::default() }))
+    let followed = source::view(state, &request.name).filter(|_| request.attempt != 0);
+    let (details, build_started_ns) = match followed.as_ref().map(StackSource::attempt) {
+        Some(attempt) => (attempt.details.clone(), attempt.fetched_ns),
+        None => (source::stored_details(state, request.commit_details.as_ref()), 0),
+    };
+    Ok(Some(StackProvenance { commit: commit.to_owned(), details, build_started_ns, is_edit, ..Default::default() }))
 }
 
 /// The stack with this name, or a new one.
@@ -179,7 +209,7 @@ fn deploy(
     state: &State,
     stack: &mut Stack,
     mut deployment: StackDeployment,
-    (request, document): (&DeployStackRequest, &StackDocument),
+    (request, document, inputs): (&DeployStackRequest, &StackDocument, &StackInputs),
     ids: &mut dyn FnMut() -> String,
 ) -> Result<(Vec<Action>, DeployStackResponse), Error> {
     let now = deployment.started_at();
@@ -218,6 +248,8 @@ fn deploy(
     others.retain(|object| !preview.removals.contains(object));
     if !request.prune {
         check_leftover_writers(state, &stack.id, &given, &others)?;
+    }
+    if !request.prune && request.edits.is_empty() {
         let notes = unused.iter().map(|object| format!("{object} is not in the file; use --prune to remove it"));
         // Nobody reads the plan of a commit, so the history has to say it.
         preview.lasting_notes.extend(notes.clone().filter(|_| request.attempt != 0));
@@ -240,7 +272,8 @@ fn deploy(
             DeployStackResponse { decision, revision: failed.number, notes, ..Default::default() },
         ));
     }
-    if let Some(decision) = repetition(state, stack, &deployment, &content, &preview) {
+    let has_same_inputs = stack.newest().is_some_and(|newest| inputs::of(state, newest) == *inputs);
+    if let Some(decision) = repetition(state, stack, &deployment, &content, &preview).filter(|_| has_same_inputs) {
         let is_final = decision == DeployDecision::Unchanged;
         let problems = if is_final { problems(state, &content, now) } else { Vec::new() };
         return Ok((Vec::new(), DeployStackResponse { problems, ..answer(preview, decision) }));
@@ -268,6 +301,7 @@ fn deploy(
         deployment.parts = parts.iter().map(|part| part.id.clone()).collect();
         actions.extend(parts.into_iter().map(Action::put));
     }
+    actions.extend(inputs::attach(state, stack, &mut deployment, inputs).map(Action::put));
     history::start(state, stack, deployment, (&content, others), &preview);
     Ok((actions, answer(preview, DeployDecision::Started)))
 }

@@ -12,7 +12,7 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use super::error::Error;
-use super::{content, jobs, route_check, source};
+use super::{content, history, inputs, jobs, route_check, source};
 
 /// All stacks by name, each with its newest revision.
 pub fn list(state: &State) -> Vec<StackView> {
@@ -48,6 +48,10 @@ pub fn view(state: &State, name: &str) -> Result<StackView, Error> {
             removing: stack.removing,
             deployments: stack.deployments.clone(),
             progress: progress_of(state, &stack),
+            has_project: inputs::project_revision(&stack).is_some_and(|own| !inputs::of(state, own).project.is_empty()),
+            rollback_target: history::rollback_target(&stack)
+                .filter(|good| good.is_good())
+                .map_or(0, |good| good.number),
             dependencies: stack.newest().map(|newest| dependencies(state, newest)).unwrap_or_default(),
             logs: stack
                 .deployments

@@ -1,11 +1,12 @@
 //! Stores a recovery that the user has accepted.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use skep_domain::nodes::node_name;
 use skep_domain::volumes::group::VolumeGroup;
 use skep_domain::volumes::move_error::MoveError;
-use skep_domain::volumes::{Mounters, has_catalogue, needs_recovery};
+use skep_domain::volumes::{Mounters, copy_on, global_id, has_catalogue, needs_recovery};
 use skep_proto::formats::VOLUME_CATALOGUE;
 use skep_proto::id::VolumeId;
 use skep_proto::time::UnixTime;
@@ -13,8 +14,14 @@ use skep_proto::v1::recovery_source::Copy as Source;
 use skep_proto::v1::{Action, MovePhase, Node, RecoverySource, Volume, VolumeKind, VolumeMove};
 use skep_state::State;
 
-use super::continued_id;
-use crate::moves::request::{self, MoveMode, needs_subvolume, new_record, obstacle, put, require_usable};
+use crate::moves::request::{
+    self, MoveMode, needs_subvolume, new_record, obstacle, put, require_no_job, require_usable,
+};
+
+/// The id under which a lost volume continues on a node. A global service has another one on each node.
+pub fn continued_id(lost: &Volume, node: &Node) -> String {
+    global_id(lost, node.id()).unwrap_or_else(|| lost.id.clone())
+}
 
 /// The actions with which a node makes the chosen copies the primaries of lost volumes, and the record of one of them.
 /// `sources`: by the ids of the volumes. The ids of their moves begin with `id`.
@@ -61,6 +68,50 @@ pub fn start(
         records.push(record);
     }
     Ok((actions, records.pop().unwrap_or_default()))
+}
+
+/// Like [`start`], for one volume that is not lost. Its tasks run while its node reads the snapshot, and then restart.
+///
+/// # Errors
+/// The volume is lost or moves, or a job uses it.
+pub fn start_restore(
+    state: &State,
+    (volume_id, source): (&str, &RecoverySource),
+    id: &str,
+    now: UnixTime,
+) -> Result<(Vec<Action>, VolumeMove), MoveError> {
+    let (volume, node) = find_restorable(state, volume_id)?;
+    let group = VolumeGroup::exactly(state, &Mounters::new(state), std::slice::from_ref(&volume.id));
+    let record = VolumeMove {
+        adopt: true,
+        is_recovery: true,
+        is_restore: true,
+        to_subvolume: needs_subvolume(state, &group, &node.id),
+        volumes: vec![volume.id.clone()],
+        source_node_id: node.id.clone(),
+        ..new_record(id, &node, now)
+    };
+    Ok((put([&Volume { recovery: Some(source.clone()), ..volume }], &record), record))
+}
+
+/// A volume whose content the managers can replace now, and its node.
+pub(super) fn find_restorable(state: &State, id: &str) -> Result<(Volume, Arc<Node>), MoveError> {
+    let volume = state.volume(VolumeId::new(id)).filter(|volume| volume.kind() == VolumeKind::Named);
+    let volume = Volume::clone(volume.as_deref().ok_or_else(|| MoveError::NotRestorable(id.to_owned()))?);
+    if let Some(record) = &volume.moving {
+        return Err(MoveError::Moving { volume: volume.id.clone(), node: node_name(state, &record.target_node_id) });
+    }
+    let copy = copy_on(state, &volume.node_id, volume.name());
+    let Some((node, copy)) = state.node(volume.node_id()).zip(copy) else {
+        return Err(MoveError::NoCopy { volume: volume.id, node: volume.hostname });
+    };
+    if !copy.is_plain {
+        return Err(MoveError::NotRestorable(volume.id));
+    }
+    require_usable(state, &node)?;
+    require_support(state, &node)?;
+    require_no_job(state, &volume)?;
+    Ok((volume, node))
 }
 
 fn find_lost(state: &State, id: &str) -> Result<Volume, MoveError> {

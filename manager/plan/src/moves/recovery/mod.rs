@@ -3,6 +3,8 @@
 //! The daemon lists the snapshots in the repositories. [`LostVolumes::plan`] then chooses the newest copy of each
 //! volume, and one node for all of them. When the user has accepted that, [`start`] stores a move that makes these
 //! copies the primaries. From there on it is a move like any other, so it outlives its client and the leader.
+//!
+//! A restore takes the same way for a volume that is not lost: see [`LostVolumes::to_restore`].
 
 mod choice;
 mod job;
@@ -14,15 +16,16 @@ use skep_common::Hinted;
 use skep_domain::nodes::{node_name, node_state};
 use skep_domain::volumes::catalogue::{Place, Storage, VolumeCopy};
 use skep_domain::volumes::group::VolumeGroup;
+use skep_domain::volumes::move_error::MoveError;
 use skep_domain::volumes::pair::Pair;
-use skep_domain::volumes::{self, Mounters, global_id, needs_recovery};
+use skep_domain::volumes::{self, Mounters, needs_recovery};
 use skep_proto::id::VolumeId;
 use skep_proto::v1::recovery_source::Copy as Source;
 use skep_proto::v1::{MovePhase, Node, NodeState, RecoverySource, SnapshotSource, Volume, VolumeKind};
 use skep_state::State;
 
 pub use choice::{Choice, ListedRepository, ListedSnapshot};
-pub use job::start;
+pub use job::{continued_id, start, start_restore};
 
 use super::request::require_usable;
 use crate::schedule::{NoVacancy, Vacancies};
@@ -58,11 +61,6 @@ impl Recovery {
             .map(|(id, choice)| (id.clone(), RecoverySource { copy: Some(source(id, choice)) }))
             .collect()
     }
-}
-
-/// The id under which a lost volume continues on a node. A global service has another one on each node.
-pub fn continued_id(lost: &Volume, node: &Node) -> String {
-    global_id(lost, node.id()).unwrap_or_else(|| lost.id.clone())
 }
 
 /// The volumes that have to be on one node, of which at least one is lost.
@@ -106,6 +104,16 @@ impl<'a> LostVolumes<'a> {
             ));
         }
         Ok(Self { state, volumes, intact: intact.pop() })
+    }
+
+    /// Treats the content of a healthy volume as lost, so that a snapshot replaces it. Also returns its node, which is
+    /// the only possible one.
+    ///
+    /// # Errors
+    /// See [`start_restore`].
+    pub fn to_restore(state: &'a State, id: &str) -> Result<(Self, Arc<Node>), MoveError> {
+        let (volume, node) = job::find_restorable(state, id)?;
+        Ok((Self { state, volumes: vec![volume], intact: None }, node))
     }
 
     /// The node that gets the volumes if only backups exist. `to`: the user's choice.
@@ -165,6 +173,9 @@ impl<'a> LostVolumes<'a> {
             if is_in_the_way(state, &node, name, copy) && displaced.insert(name.to_owned()) {
                 warnings.push(match volumes::copy_on(state, &node.id, name).is_some_and(|other| !other.is_plain) {
                     true => format!("volume {name} of node {place} has driver options, so it must be empty and unused"),
+                    false if volume.node_id == node.id && !needs_recovery(state, volume) => {
+                        format!("the present content is kept on node {place} as the volume {name}-former-TIME")
+                    }
                     false => format!("node {place} has other data as {name}; it is kept as {name}-former-TIME"),
                 });
             }

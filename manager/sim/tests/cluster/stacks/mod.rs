@@ -7,6 +7,7 @@ mod quotas;
 mod revisions;
 mod rights;
 mod routes;
+mod settings;
 mod tags;
 
 use std::collections::BTreeSet;

@@ -119,7 +119,7 @@ fn crash(shop: &mut Shop, name: &str) {
 /// A poll of the stack's repository finds a commit. Returns the attempt that the Git sync service gets, or 0.
 fn push(shop: &mut Shop, commit: &str) -> u64 {
     let poll = SourcePoll { commit: commit.to_owned(), ..SourcePoll::default() };
-    let change = SourceChange { stack: "shop".to_owned(), kind: Some(source_change::Kind::Poll(poll)) };
+    let change = SourceChange { stack: "shop".to_owned(), expected: None, kind: Some(source_change::Kind::Poll(poll)) };
     let new = NewValues { git_sync_id: ServiceId::new("git-sync"), webhook_secret: "" };
     let (actions, answer) = source::change(&shop.w.state, &change, "", new, UnixTime::from_ns(shop.w.now)).unwrap();
     shop.commit(actions);

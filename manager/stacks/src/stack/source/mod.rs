@@ -25,28 +25,32 @@ use std::time::Duration;
 
 use skep_common::text;
 use skep_domain::source::is_open;
-use skep_proto::id::{ServiceId, StackId, StackSourceId};
+use skep_proto::id::{ServiceId, StackGrantsId, StackId, StackSourceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::source_change::Kind;
 use skep_proto::v1::{
-    Action, DeploymentResult, SourceAccess, SourceAccessRequest, SourceAttempt, SourceChange, SourceChangeResponse,
-    SourcePoll, SourceRefusal, Stack, StackDeployment, StackSource,
+    AccessRole, Action, CommitDetails, DeployStackRequest, DeploymentResult, Grant, GrantKind, Rights, SourceAccess,
+    SourceAccessRequest, SourceAttempt, SourceChange, SourceChangeResponse, SourcePoll, SourceRefusal, Stack,
+    StackDeployment, StackGrants, StackSource,
 };
 use skep_state::State;
 
 use super::error::Error;
-use super::history;
+use super::{history, inputs};
 
 /// The pauses after the refusals of one attempt. A pipeline may still be pushing the image that a commit names, or a
 /// manager may have failed. A refusal has changed nothing, unlike a revision that has failed.
 const RETRY_DELAYS: [Duration; 4] =
     [Duration::from_secs(5), Duration::from_secs(30), Duration::from_mins(3), Duration::from_mins(10)];
-/// The time between two polls while an attempt waits for an automatic revision.
-const AUTOMATIC_REVISION_PAUSE: Duration = Duration::from_secs(5);
+/// The time between two polls while an attempt waits for an automatic revision or an edit.
+const OTHER_REVISION_PAUSE: Duration = Duration::from_secs(5);
 /// How often a Git sync service gets an attempt without an answer. The files may be the reason why it ends.
 const MAX_UNANSWERED: u32 = 3;
 /// The most characters of an error, which may come from a Git server or a task.
 const MAX_ERROR_CHARS: usize = 500;
+/// The most characters of the subject and the author of a commit, which share one line of the history.
+const MAX_SUBJECT_CHARS: usize = 200;
+const MAX_AUTHOR_CHARS: usize = 60;
 
 /// Random values that a change may need.
 #[derive(Clone, Copy)]
@@ -69,6 +73,12 @@ pub fn change(
     now: UnixTime,
 ) -> Result<(Vec<Action>, SourceChangeResponse), Error> {
     let stored = || of(state, &request.stack);
+    let settings = stored().map(|source| source.settings().clone()).unwrap_or_default();
+    if request.expected.as_ref().is_some_and(|expected| *expected != settings) {
+        let message =
+            format!("the Git settings of stack {} have changed meanwhile; nothing was changed", request.stack);
+        return Err(Error::refused(message, "review them again"));
+    }
     let mut answer = SourceChangeResponse::default();
     let actions = match &request.kind {
         Some(Kind::Follow(poll)) => {
@@ -81,8 +91,8 @@ pub fn change(
             // Otherwise a user has changed them during the poll, and the next one follows at once.
             if poll.settings == next.settings {
                 record_poll(&mut next, poll, now);
-                let pause = if waits_for_automatic_revision(state, &next, now) {
-                    AUTOMATIC_REVISION_PAUSE
+                let pause = if waits_for_other_revision(state, &next, now) {
+                    OTHER_REVISION_PAUSE
                 } else {
                     answer.due_attempt = deliver(&mut next, now).unwrap_or(0);
                     pause_of(&next, now)
@@ -96,6 +106,15 @@ pub fn change(
             note_refusal(&mut next, refusal, now);
             vec![Action::put(next)]
         }
+        Some(Kind::Fetch(fetch)) => {
+            let mut next = Arc::unwrap_or_clone(stored()?);
+            if is_open(&next, fetch.attempt) && inputs::is_supported(state) {
+                let attempt = next.attempt.get_or_insert_default();
+                (attempt.details, attempt.fetched_ns) = (stored_details(state, fetch.details.as_ref()), now.as_ns());
+            }
+            vec![Action::put(next)]
+        }
+        Some(Kind::Pause(_)) => stored().map(|_| Vec::from_iter(pause(state, &request.stack)))?,
         Some(Kind::End(_)) => stored().map(|_| end(state, &request.stack))?,
         None => return Err(Error::refused("the leader does not know this request", "complete the upgrade")),
     };
@@ -120,6 +139,47 @@ pub fn access(
     let read = settings::secrets(state, source.settings());
     let access = read.unwrap_or_else(|error| SourceAccess { error: error.to_string(), ..SourceAccess::default() });
     Ok(SourceAccess { source: Some(source), ..access })
+}
+
+/// The details of a commit as they are stored. Its author has chosen the texts.
+pub(super) fn stored_details(state: &State, given: Option<&CommitDetails>) -> Option<CommitDetails> {
+    let CommitDetails { subject, author } = given.filter(|_| inputs::is_supported(state))?;
+    Some(CommitDetails {
+        subject: text::line(subject, MAX_SUBJECT_CHARS),
+        author: text::line(author, MAX_AUTHOR_CHARS),
+    })
+}
+
+/// The dry run that the Git sync service of a stack would make, and a state in which the stack has grants for its
+/// published ports. Also returns the ports that lack one now.
+///
+/// # Errors
+/// The caller could not grant them.
+pub(super) fn as_git_sync(
+    state: &State,
+    request: &DeployStackRequest,
+) -> Result<(State, DeployStackRequest, Vec<u32>), Error> {
+    if request.rights.is_some() {
+        return Err(Error::refused("only an administrator can plan for Git sync", "deploy the files instead"));
+    }
+    let stored = state.stack_grants(StackGrantsId::new(&request.name));
+    let mut grants =
+        stored.map_or_else(|| StackGrants { id: request.name.clone(), ..Default::default() }, Arc::unwrap_or_clone);
+    let services = request.document.iter().flat_map(|document| &document.services);
+    let ports = services.flat_map(|service| &service.spec().endpoint().ports).map(|port| port.published_port);
+    let mut missing = Vec::new();
+    for port in ports.filter(|port| *port != 0) {
+        let grant = Grant { kind: GrantKind::Port.into(), value: port.to_string() };
+        if !grants.grants.contains(&grant) {
+            grants.grants.push(grant);
+            missing.push(port);
+        }
+    }
+    let mut granted = state.clone();
+    // If this fails, the dry run names the missing grant.
+    drop(granted.apply_action(u64::MAX, UnixTime::EPOCH, &Action::put(grants)));
+    let rights = Rights { role: AccessRole::Deploy.into(), stacks: vec![request.name.clone()], ..Rights::default() };
+    Ok((granted, DeployStackRequest { rights: Some(rights), dry_run: true, ..request.clone() }, missing))
 }
 
 fn of(state: &State, stack: &str) -> Result<Arc<StackSource>, Error> {
@@ -180,16 +240,16 @@ fn due_at(source: &StackSource) -> Option<UnixTime> {
         .then(|| UnixTime::from_ns(attempt.retry_ns))
 }
 
-/// Whether an attempt is due, but a new image is being deployed or monitored. The commit would fail with that image, or
-/// prevent its rollback. A user's request does not wait for the monitoring period.
-fn waits_for_automatic_revision(state: &State, source: &StackSource, now: UnixTime) -> bool {
+/// Whether an attempt is due, but an edit is being deployed, or a new image is being deployed or monitored. The commit
+/// would fail with that image, or prevent its rollback. A user's request does not wait for the monitoring period.
+fn waits_for_other_revision(state: &State, source: &StackSource, now: UnixTime) -> bool {
     let stack = state.stack(StackId::new(&source.id)).unwrap_or_default();
-    let Some(automatic) = stack.newest().filter(|deployment| history::is_automatic_revision(deployment)) else {
+    let Some(newest) = stack.newest().filter(|deployment| history::delays_commits(deployment)) else {
         return false;
     };
-    let is_monitored = now < UnixTime::from_ns(automatic.monitored_until_ns);
+    let is_monitored = history::is_automatic_revision(newest) && now < UnixTime::from_ns(newest.monitored_until_ns);
     due_at(source).is_some_and(|due| due <= now)
-        && (automatic.result() == DeploymentResult::Deploying || is_monitored && !source.attempt().is_requested)
+        && (newest.result() == DeploymentResult::Deploying || is_monitored && !source.attempt().is_requested)
 }
 
 /// Gives the Git sync service the attempt if that is due, and returns its number.
@@ -232,8 +292,8 @@ pub(super) fn accept(state: &State, stack: &str, attempt: u64, revision: u64) ->
         let hint = format!("\"skep status {stack}\" shows the state of Git sync");
         return Err(Error::refused(format!("this commit is no longer pending for stack {stack}"), hint));
     }
-    let SourceAttempt { number, commit, variables_id, .. } = source.attempt().clone();
-    let attempt = Some(SourceAttempt { number, commit, variables_id, revision, ..SourceAttempt::default() });
+    let SourceAttempt { number, commit, variables_id, details, .. } = source.attempt().clone();
+    let attempt = Some(SourceAttempt { number, commit, variables_id, details, revision, ..SourceAttempt::default() });
     Ok(Action::put(StackSource { attempt, ..Arc::unwrap_or_clone(source) }))
 }
 
@@ -244,7 +304,7 @@ pub(super) fn failed_revision<'a>(state: &State, stack: &'a Stack, attempt: u64)
     history::failed_request(stack)
 }
 
-/// The action for a stack that a user has rolled back or emptied. The next commit would usually undo that.
+/// The action for a stack that a user has paused, rolled back or emptied. The next commit would usually undo that.
 pub fn pause(state: &State, stack: &str) -> Option<Action> {
     let source = of(state, stack).ok()?;
     Some(Action::put(StackSource { is_paused: true, ..Arc::unwrap_or_clone(source) }))
