@@ -24,6 +24,8 @@ pub struct LogOptions {
     pub history: bool,
     /// Only lines that match this regular expression. Implies `history`.
     pub grep: Option<String>,
+    /// With `grep`: also this number of lines before and after each match, in the log of its task.
+    pub context: Option<u32>,
 }
 
 impl LogOptions {

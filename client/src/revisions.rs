@@ -22,6 +22,8 @@ pub const IMAGE_ID: &str = "Image ID";
 pub const REPLICA_COUNT: &str = "Mode.Replicated.Replicas";
 /// Services of stacks repeat the name of their image in this label.
 const IMAGE_LABEL: &str = "Labels.com.docker.stack.image";
+/// The most lines of a config that are shown.
+const MAX_LINES: usize = 10;
 /// Each request opens a connection.
 const PARALLEL_REQUESTS: usize = 8;
 
@@ -69,6 +71,35 @@ impl ServiceHistories {
 
 fn updates_service(change: &StackChange) -> bool {
     (change.kind, change.action) == (StackObjectKind::Service, StackAction::Update)
+}
+
+/// Like [`of_change`], with what only a plan has: the lines of a config, and changes of order.
+pub fn of_planned_change(change: &StackChange) -> Vec<Difference> {
+    if let Some([before, after]) = &change.texts {
+        return different_lines(before, after);
+    }
+    let found = of_change(change);
+    if found.is_empty() && change.before != change.after {
+        return vec![added("Settings", "same values, but their order changed".to_owned())];
+    }
+    found
+}
+
+fn different_lines(before: &str, after: &str) -> Vec<Difference> {
+    let lines = |text: &str| json!({ "Content": text.lines().collect::<Vec<_>>() });
+    let mut found = differences(&lines(before), &lines(after));
+    let more = found.len().saturating_sub(MAX_LINES);
+    found.truncate(MAX_LINES);
+    if more > 0 {
+        found.push(added("Content", format!("{more} more lines that differ")));
+    } else if found.is_empty() {
+        found.push(added("Content", "lines in another order".to_owned()));
+    }
+    found
+}
+
+fn added(path: &str, after: String) -> Difference {
+    Difference { path: path.to_owned(), before: String::new(), after }
 }
 
 /// The differences between two revisions of a service.
@@ -149,6 +180,16 @@ mod tests {
     use serde_json::{Value, from_value};
 
     use super::*;
+
+    #[test]
+    fn the_lines_of_a_config_that_differ_are_shown() {
+        let many = (0..20).map(|number| number.to_string()).collect::<Vec<_>>().join("\n");
+        let shown =
+            |old: &str, new: &str| different_lines(old, new).iter().map(ToString::to_string).collect::<Vec<_>>();
+        assert_eq!(shown("a\nb\n", "a\nc\n"), ["- b", "+ c"]);
+        assert_eq!(shown("a\nb\n", "b\na\n"), ["+ lines in another order"]);
+        assert_eq!(shown("", &many).last().map(String::as_str), Some("+ 10 more lines that differ"));
+    }
 
     fn lines(found: &[Difference]) -> Vec<String> {
         found

@@ -1,6 +1,7 @@
 //! Stacks.
 
-use skep_model::source::{FollowAnswer, FollowRequest, GitSyncOrder, GitSyncRefusal, SourceFilesQuery};
+use skep_model::settings::{SettingsRequest, StackSettings};
+use skep_model::source::{FollowAnswer, FollowRequest, GitSyncOrder, GitSyncRefusal, PreviewRequest, SourceFilesQuery};
 use skep_model::stack::{DeployAnswer, DeployRequest, RollbackRequest, StackDetails, StackRemoval};
 
 use crate::{ByteStream, Client, Result, escape};
@@ -28,6 +29,27 @@ impl Stacks<'_> {
     /// Like [`Self::deploy`], with the content of an earlier revision.
     pub async fn rollback(self, stack: &str, request: &RollbackRequest) -> Result<DeployAnswer> {
         self.0.post(format!("{}/rollback", path(stack))).body(request).json().await
+    }
+
+    /// Reads the variables, secrets and configs of a stack, and the files of its project.
+    pub async fn settings(self, stack: &str) -> Result<StackSettings> {
+        self.0.get(format!("{}/settings", path(stack))).json().await
+    }
+
+    /// Like [`Self::deploy`], for changes of variables, secrets and configs.
+    pub async fn set(self, stack: &str, request: &SettingsRequest) -> Result<DeployAnswer> {
+        self.0.post(format!("{}/settings", path(stack))).body(request).json().await
+    }
+
+    /// Pauses the following of a repository.
+    pub async fn pause(self, stack: &str) -> Result<()> {
+        self.0.post(format!("{}/source/pause", path(stack))).done().await
+    }
+
+    /// Fetches the newest commit of a repository: a line with a [`PreviewHead`](skep_model::source::PreviewHead), and
+    /// then a tar archive.
+    pub async fn preview(self, stack: &str, request: &PreviewRequest) -> Result<ByteStream> {
+        self.0.post(format!("{}/source/preview", path(stack))).body(request).stream().await
     }
 
     /// Lets a stack follow a repository, or ends its pause. The newest commit is deployed after the call has returned.

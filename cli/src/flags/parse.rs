@@ -8,9 +8,9 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-use jiff::Timestamp;
-use jiff::civil::DateTime;
+use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
+use jiff::{Timestamp, ZonedDateTime};
 use skep_common::image_name::Parts;
 use skep_common::{labels, units};
 use skep_model::docker::{
@@ -28,7 +28,7 @@ pub(crate) enum Error {
     LongDuration,
     #[error("invalid size {0:?}: write it like 64M or 1g")]
     Size(String),
-    #[error("{0:?} is neither a time (a date, RFC 3339 or Unix seconds) nor an age (10m)")]
+    #[error("{0:?} is neither a time (19:46, yesterday, a date, RFC 3339 or Unix seconds) nor an age (10m)")]
     Time(String),
     #[error("invalid number of CPUs {0:?}: write it like 0.5")]
     Cpus(String, #[source] ParseFloatError),
@@ -117,14 +117,36 @@ pub(crate) fn timestamp(text: &str) -> Result<String> {
         return Ok(text.to_owned());
     }
     let local = |_| text.parse::<DateTime>()?.to_zoned_datetime(TimeZone::system()).map(|time| time.timestamp());
-    let ns = match text.parse::<Timestamp>().or_else(local) {
-        Ok(time) => time.as_nanosecond(),
-        Err(_) => {
+    let ns = match text.parse::<Timestamp>().or_else(local).ok().or_else(|| recent_time(text, &ZonedDateTime::now())) {
+        Some(time) => time.as_nanosecond(),
+        None => {
             let age = long_duration(text).map_err(|_| Error::Time(text.to_owned()))?;
             Timestamp::now().as_nanosecond() - age.as_nanos().cast_signed()
         }
     };
     Ok(format!("{}.{:09}", ns / 1_000_000_000, ns % 1_000_000_000))
+}
+
+/// Parses `today`, `yesterday`, `19:46` and `yesterday 19:46`, in the zone of `now`. A time of day alone is the last
+/// one that has passed, so that `23:50` means the same shortly after midnight.
+fn recent_time(text: &str, now: &ZonedDateTime) -> Option<Timestamp> {
+    let at = |day: Date, time: Time| {
+        Some(day.to_datetime(time).to_zoned_datetime(now.time_zone().clone()).ok()?.timestamp())
+    };
+    let (today, yesterday) = (now.date(), now.date().yesterday().ok()?);
+    let (day, clock) = text.split_once(' ').unwrap_or((text, "00:00"));
+    match day {
+        "today" => at(today, time_of_day(clock)?),
+        "yesterday" => at(yesterday, time_of_day(clock)?),
+        _ => {
+            let time = time_of_day(text)?;
+            at(today, time).filter(|at| *at <= now.timestamp()).or_else(|| at(yesterday, time))
+        }
+    }
+}
+
+fn time_of_day(text: &str) -> Option<Time> {
+    ["%H:%M", "%H:%M:%S%.f"].into_iter().find_map(|format| Time::strptime(format, text).ok())
 }
 
 /// Parses a number of CPUs, e.g. `0.5`, into billionths.
@@ -475,7 +497,18 @@ mod tests {
         assert_eq!(timestamp("2023-11-14T22:13:20.5Z").unwrap(), "1700000000.500000000");
         assert!(timestamp("10m").unwrap().parse::<f64>().unwrap() > 1.7e9);
         assert!(timestamp("2023-11-14").unwrap().starts_with("1699"));
-        assert!(timestamp("yesterday").is_err());
+        assert!(timestamp("tomorrow").is_err());
+        let now = "2027-01-09T00:10:00+01:00[+01:00]".parse().unwrap();
+        for (text, expected) in [
+            ("today", Some("2027-01-08T23:00:00Z")),
+            ("yesterday", Some("2027-01-07T23:00:00Z")),
+            ("yesterday 9:30", Some("2027-01-08T08:30:00Z")),
+            ("00:05:30", Some("2027-01-08T23:05:30Z")),
+            ("19:46", Some("2027-01-08T18:46:00Z")),
+            ("25:00", None),
+        ] {
+            assert_eq!(recent_time(text, &now).map(|time| time.to_string()).as_deref(), expected, "{text}");
+        }
         // Without a feature of jiff, the local zone is silently UTC. A container with Linux may really have none.
         #[cfg(not(target_os = "linux"))]
         TimeZone::try_system().unwrap();

@@ -4,7 +4,7 @@ use console::measure_text_width;
 
 use crate::ui::output;
 use crate::ui::style::Tone;
-pub(crate) use skep_client::difference::{Difference, differences};
+pub(crate) use skep_client::difference::Difference;
 
 /// The fewest columns that a text is wrapped to.
 const MIN_WIDTH: usize = 5;

@@ -1,7 +1,7 @@
 //! Prints the logs of services and tasks, each line with its task and node.
 //!
-//! A pipe gets the lines as they arrive. On a terminal they are sorted by time and aligned, because the nodes send the
-//! log of one task after that of another.
+//! The lines are sorted by time, because the nodes send the log of one task after that of another. On a terminal they
+//! are also aligned.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
@@ -41,7 +41,7 @@ pub(crate) struct LogFlags {
     /// Follow log output
     #[arg(short, long)]
     follow: bool,
-    /// Show logs since a time or an age (e.g. 42m, 3d)
+    /// Show logs since a time or an age (e.g. 42m, 3d, 19:46, yesterday)
     #[arg(long, default_value = "")]
     since: String,
     /// Show logs before a time or an age
@@ -79,6 +79,9 @@ pub(crate) struct Flags {
     /// Only show lines that match a regular expression; (?i) at its start ignores case
     #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
     grep: Option<String>,
+    /// Also show this many lines of the same task before and after each match
+    #[arg(short = 'C', long, value_name = "LINES", requires = "grep")]
+    context: Option<u32>,
     /// Do not map IDs to Names in output
     #[arg(long)]
     no_resolve: bool,
@@ -95,7 +98,7 @@ pub(crate) struct Flags {
 
 impl From<LogFlags> for Flags {
     fn from(common: LogFlags) -> Self {
-        Self { common, grep: None, no_resolve: false, no_task_ids: false, no_trunc: false, raw: false }
+        Self { common, grep: None, context: None, no_resolve: false, no_task_ids: false, no_trunc: false, raw: false }
     }
 }
 
@@ -140,11 +143,11 @@ pub(crate) fn write(stream: Output, bytes: &[u8]) -> Result<()> {
 
 /// Prints the logs of services or tasks together. If one of them fails, the others continue.
 pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Flags) -> Result<()> {
-    let is_sorted = std::io::stdout().is_terminal();
-    let mut raw = LogOptions { details: false, grep: flags.grep.clone(), ..flags.common.options()? };
+    let mut raw =
+        LogOptions { details: false, grep: flags.grep.clone(), context: flags.context, ..flags.common.options()? };
     // Without a selection, the log is as long as in Docker, and not two weeks.
     raw.history = raw.since.is_some() || raw.until.is_some() || raw.grep.is_some();
-    let prefixed = LogOptions { details: true, timestamps: raw.timestamps || is_sorted, ..raw.clone() };
+    let prefixed = LogOptions { details: true, timestamps: true, ..raw.clone() };
     let (mut frames, mut failed) = (SelectAll::new(), Vec::new());
     for source in sources {
         let is_raw = flags.raw || raw.is_raw(source.has_tty());
@@ -177,8 +180,7 @@ pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Fl
             }
             Ok(Some((Ok(frame), _, false))) => {
                 has_lines = true;
-                let line = origins.line(&frame, prefixed.timestamps).await;
-                if is_sorted { waiting.push(line) } else { write(line.stream, line.plain().as_bytes())? }
+                waiting.push(origins.line(&frame).await);
             }
             Err(_) => waiting.print(raw.timestamps)?,
         }
@@ -205,7 +207,7 @@ struct TaskOrigin {
 
 struct Line {
     stream: Output,
-    /// Empty, or the time and a space. All times have the same format, so they can be compared as texts.
+    /// The time and a space. All times have the same format, so they can be compared as texts.
     time: String,
     origin: TaskOrigin,
     message: String,
@@ -218,8 +220,8 @@ impl Line {
     }
 
     /// The line for a pipe.
-    fn plain(&self) -> String {
-        format!("{}{}    | {}\n", self.time, self.origin.name, self.text())
+    fn plain(&self, with_time: bool) -> String {
+        format!("{}{}    | {}\n", if with_time { &self.time } else { "" }, self.origin.name, self.text())
     }
 
     /// The line for a terminal. `width`: that of the longest origin.
@@ -266,9 +268,11 @@ impl Waiting {
     }
 
     fn print(&mut self, with_time: bool) -> Result<()> {
-        self.take_sorted()
-            .iter()
-            .try_for_each(|line| write(line.stream, line.aligned(self.width, with_time).as_bytes()))
+        let is_terminal = std::io::stdout().is_terminal();
+        self.take_sorted().iter().try_for_each(|line| {
+            let text = if is_terminal { line.aligned(self.width, with_time) } else { line.plain(with_time) };
+            write(line.stream, text.as_bytes())
+        })
     }
 }
 
@@ -282,10 +286,10 @@ struct Origins<'a> {
 }
 
 impl Origins<'_> {
-    /// Parses `[time ]details message`.
-    async fn line(&mut self, frame: &Frame, has_time: bool) -> Line {
+    /// Parses `time details message`.
+    async fn line(&mut self, frame: &Frame) -> Line {
         let text = String::from_utf8_lossy(&frame.bytes);
-        let (time, rest) = text.split_at(text.find(' ').filter(|_| has_time).map_or(0, |space| space + 1));
+        let (time, rest) = text.split_at(text.find(' ').map_or(0, |space| space + 1));
         let (details, message) = rest.split_once(' ').unwrap_or(("", rest));
         let detail = |name| details.split(',').find_map(|pair| pair.strip_prefix(name)).unwrap_or_default();
         let ids = ["com.docker.swarm.service.id=", "com.docker.swarm.task.id=", "com.docker.swarm.node.id="];
@@ -319,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_on_a_terminal_are_sorted_by_time_and_aligned() {
+    fn lines_are_sorted_by_time_and_aligned() {
         let mut waiting = Waiting::default();
         for (time, task, message) in [
             ("01 ", "web.1@n1", "start\n"),
@@ -334,8 +338,8 @@ mod tests {
         let text: String = lines.iter().map(|line| line.aligned(waiting.width, false)).collect();
         assert_eq!(text, "web.1@n1     | start\nweb.10@node2 | no end\nweb.1@n1     | b\nweb.1@n1     | a\n");
         assert_eq!(lines[0].aligned(waiting.width, true), "01 web.1@n1     | start\n");
-        assert_eq!(lines[0].plain(), "01 web.1@n1    | start\n");
-        assert_eq!(lines[1].plain(), "02 web.10@node2    | no end\n");
+        assert_eq!(lines[0].plain(true), "01 web.1@n1    | start\n");
+        assert_eq!(lines[1].plain(true), "02 web.10@node2    | no end\n");
         assert_eq!(waiting.deadline(), None);
     }
 }

@@ -83,6 +83,7 @@ pub(crate) async fn await_volumes(client: &Client, started: &MoveStatus) -> Resu
     }
     match ended.stage {
         MoveStage::Cancelled => bail!("the move of {volumes} was cancelled; the data stays on node {source}"),
+        _ if ended.restore => bail!("the restore of {volumes} failed, and its content is unchanged: {}", ended.error),
         _ if ended.recovery => bail!("the recovery of {volumes} failed: {}", ended.error),
         _ if ended.adopt => bail!("node {target} can't adopt {volumes}: {}", ended.error),
         _ => bail!("the move of {volumes} failed, and the services stay on node {source}: {}", ended.error),

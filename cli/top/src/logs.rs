@@ -116,6 +116,7 @@ mod tests {
     fn a_log_is_sorted_and_bounded_and_stays_where_it_was_scrolled_to() {
         let add = |pane: &mut LogPane, numbers: &[usize]| {
             let line = |number: &usize| LogEntry {
+                coloured: None,
                 time: format!("{number:09}"),
                 task: String::new(),
                 text: number.to_string(),

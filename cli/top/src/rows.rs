@@ -86,6 +86,8 @@ pub(crate) struct ListRow {
     pub(crate) network: Option<f64>,
     /// Of a service with a host name: requests per second.
     pub(crate) requests: Option<f64>,
+    /// Of those requests: the ones with a status from 500.
+    pub(crate) errors: Option<f64>,
     /// Of a node: the used percent of the disk.
     pub(crate) disk: Option<f64>,
     /// Of a node: the CPU and the memory at which its graphs are full.
@@ -183,6 +185,7 @@ fn services(observed: &Observed) -> Vec<ListRow> {
             row.trends = Trends::of_history(&past.cpu, &past.memory, &past.received, &past.sent);
             let has_requests = past.requests.values().any(|requests| requests > 0.0);
             row.requests = past.requests.current().filter(|_| has_requests).map(f64::from);
+            row.errors = row.requests.map(|_| past.errors.current().unwrap_or(0.0).into());
         }
     }
     rows

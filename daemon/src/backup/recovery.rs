@@ -32,7 +32,14 @@ impl Coordinator {
         let state = self.state().await?;
         let to = (!request.node.is_empty()).then(|| state.find_node(&request.node)).transpose();
         let to = to.map_err(|error| ApiError::not_found(format!("node {} is {error}", request.node)))?;
-        let lost = LostVolumes::of(&state, id).map_err(ApiError::conflict)?;
+        let (lost, to) = match request.restore {
+            false => (LostVolumes::of(&state, id).map_err(ApiError::conflict)?, to),
+            true if request.snapshots.is_empty() => return Err(ApiError::bad_request("a restore needs a snapshot")),
+            true => {
+                let (restored, node) = LostVolumes::to_restore(&state, id).map_err(ApiError::conflict)?;
+                (restored, Some(node))
+            }
+        };
         let destination = lost.default_node(to.as_ref()).map_err(ApiError::conflict)?;
         let own = self.node.member().and_then(|member| state.node(&member.node_id()));
         let (mut listed, mut accesses) = (Vec::new(), Accesses::new());
@@ -59,7 +66,7 @@ impl Coordinator {
             snapshot_source(accesses.get(&(name.to_owned(), target.to_owned())).cloned().unwrap_or_default(), snapshot)
         };
         let (node, recovery) = (recovery.node.id.clone(), recovery.sources(open));
-        let start = MoveVolumeRequest { node, recovery, ..MoveVolumeRequest::default() };
+        let start = MoveVolumeRequest { node, recovery, is_restore: request.restore, ..MoveVolumeRequest::default() };
         self.manager()?.control().move_volume(in_process(start)).await?;
         Ok(plan)
     }

@@ -11,7 +11,7 @@ use skep_tests::{Cluster, artifact, eventually};
 use tempfile::TempDir;
 
 /// Patterns for text that differs between runs or machines, with their replacements.
-const FILTERS: [(&str, &str); 13] = [
+const FILTERS: [(&str, &str); 14] = [
     (r"/run/skep-lab/[^/]+/n\d/", "/run/skep/"),
     (r"SWMTKN-1-[0-9a-z]{50}-[0-9a-z]{25}", "<token>"),
     (r"\b[0-9a-f]{64}\b", "<long id>"),
@@ -20,6 +20,7 @@ const FILTERS: [(&str, &str); 13] = [
     (concat!(r"\b", env!("CARGO_PKG_VERSION"), r"\b"), "<version>"),
     (r"\b(amd64|arm64)\b", "<arch>"),
     (r"([Ll]ess than a second|[Aa]bout an? \w+|\d+ \w+) ago", "<age> ago"),
+    (r"<age> ago +\d+[sm].*\n", "<age> ago   <duration>\n"),
     (r"\bUp ([Ll]ess than a second|[Aa]bout an? \w+|\d+ \w+)", "Up <age>"),
     // How many steps are seen depends on the machine's speed.
     (r"(verify: Waiting|rollback: manually|\w+_\w+: \d+ out of|\d+/\d+: ).*\n", ""),
@@ -310,6 +311,8 @@ fn stacks(terminal: &mut Terminal<'_>) -> Result<()> {
         skep stack wait shop
         skep stack rollback --plan shop
         skep stack history shop
+        skep stack set shop
+        skep stack set --env NOTHING=1 shop
         skep stack ls
         skep stack services shop
         skep stack rollback nosuch

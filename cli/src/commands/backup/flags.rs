@@ -96,6 +96,9 @@ pub(crate) struct RestoreArgs {
     /// Replace the content of the volume, and do not prompt before the recovery of a lost one
     #[arg(short, long)]
     pub(super) force: bool,
+    /// Replace the content while services use the volume: they restart, and the former content is kept
+    #[arg(long, conflicts_with_all = ["from", "node", "env_file"])]
+    pub(super) restart: bool,
 }
 
 /// Flags of `enable`.

@@ -60,6 +60,9 @@ pub(super) async fn restore(client: &Client, named: NamedCopy<'_>, args: &Restor
         return recover_lost(client, named.name, args).await;
     }
     named.require_not_moving(&known)?;
+    if args.restart {
+        return restore_in_use(client, named.name, args).await;
+    }
     let copy = named.located(&known)?;
     let (volume, api) = (copy.name, client.backups(copy.name, copy.node));
     let (snapshot, from) = (args.snapshot.clone().unwrap_or_default(), args.from.clone().unwrap_or_default());
@@ -83,6 +86,26 @@ async fn recover_lost(client: &Client, volume: &str, args: &RestoreArgs) -> Resu
     let plan = plan_recovery(client, volume, &request).await?;
     if !args.force && !prompt::confirmed(LOSS)? {
         bail!(Hinted::new(format!("volume {volume} was not recovered"), "confirm it, or add --force"));
+    }
+    recover(client, volume, &request, &plan).await
+}
+
+/// The managers stop the services, switch to the snapshot, and start them again, also if this command ends.
+async fn restore_in_use(client: &Client, volume: &str, args: &RestoreArgs) -> Result<()> {
+    let repository = args.repository.access(false)?;
+    let snapshot = match &args.snapshot {
+        Some(snapshot) => snapshot.clone(),
+        None => {
+            let (target, secrets) = repository.clone().map(|access| (access.target, access.secrets)).unzip();
+            let request = BackupRequest { target: target.unwrap_or_default(), secrets, ..BackupRequest::default() };
+            let newest = client.backups(volume, None).list(&request).await?.pop();
+            newest.with_context(|| format!("volume {volume} has no backups"))?.id
+        }
+    };
+    let request = RecoveryRequest { repository, snapshots: vec![snapshot], restore: true, ..Default::default() };
+    let plan = plan_recovery(client, volume, &request).await?;
+    if !args.force && !prompt::confirmed("WARNING! The services of the volume restart with the data of this backup.")? {
+        bail!(Hinted::new(format!("volume {volume} was not restored"), "confirm it, or add --force"));
     }
     recover(client, volume, &request, &plan).await
 }

@@ -43,16 +43,16 @@ pub(crate) struct DocumentFlags {
     stack: String,
 }
 
-/// Flags that `deploy` and `rollback` share.
+/// Flags that `deploy`, `rollback` and `set` share.
 #[derive(Debug, clap::Args)]
-struct RevisionFlags {
+pub(super) struct RevisionFlags {
     /// Only show what would change
     #[arg(long)]
     plan: bool,
     /// Exit as soon as the managers have stored the revision; they deploy it in any case
     #[arg(short, long, num_args = 0..=1, default_missing_value = "true", default_value_t = false,
           require_equals = true, action = clap::ArgAction::Set)]
-    detach: bool,
+    pub(super) detach: bool,
     /// A line for the history
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
@@ -65,7 +65,7 @@ struct RevisionFlags {
 }
 
 impl RevisionFlags {
-    fn options(&self) -> DeployOptions {
+    pub(super) fn options(&self) -> DeployOptions {
         DeployOptions {
             dry_run: self.plan,
             expected_revision: self.expect_revision,
@@ -133,11 +133,12 @@ impl DocumentFlags {
     async fn request(&self, client: &Client) -> Result<DeployRequest> {
         let (converted, directory) = self.source.read(&self.stack)?;
         let commit = git::commit(&directory).await.unwrap_or_default();
+        let commit_details = if commit.is_empty() { Default::default() } else { git::details(&directory).await };
         let mut document = build(client, &self.stack, converted, self.resolve_image != "always").await?;
         for service in document.services.iter_mut().filter(|_| self.with_registry_auth) {
             service.registry_auth = credentials::for_image(service.spec.image())?;
         }
-        Ok(DeployRequest { document, prune: self.prune, commit, ..DeployRequest::default() })
+        Ok(DeployRequest { document, prune: self.prune, commit, commit_details, ..DeployRequest::default() })
     }
 }
 
@@ -233,7 +234,7 @@ fn confirm(answer: &DeployAnswer) -> Result<()> {
 }
 
 /// Says that a request without an answer may have been carried out.
-fn unanswered(stack: &str, error: skep_client::Error) -> anyhow::Error {
+pub(super) fn unanswered(stack: &str, error: skep_client::Error) -> anyhow::Error {
     use skep_client::Error::{Closed, NoResponse};
     if !matches!(error, NoResponse { .. } | Closed(_)) {
         return error.into();
@@ -242,14 +243,14 @@ fn unanswered(stack: &str, error: skep_client::Error) -> anyhow::Error {
     anyhow::Error::new(error).context(Hinted::new("result unknown: the managers did not confirm the revision", hint))
 }
 
-fn show(answer: &DeployAnswer) -> Result<()> {
+pub(super) fn show(answer: &DeployAnswer) -> Result<()> {
     // Variables often contain passwords, and the output of scripts is often kept.
     let has_values = answer.decision == DeployDecision::Planned || std::io::stdout().is_terminal();
     output::text(&plan::text(answer, if has_values { Detail::Values } else { Detail::Objects }, width()))
 }
 
 /// Says what the managers have decided, and waits for the result.
-async fn follow(client: &Client, stack: &str, answer: &DeployAnswer, detach: bool) -> Result<()> {
+pub(super) async fn follow(client: &Client, stack: &str, answer: &DeployAnswer, detach: bool) -> Result<()> {
     let revision = answer.revision;
     match answer.decision {
         DeployDecision::Planned | DeployDecision::Unconfirmed => return Ok(()),

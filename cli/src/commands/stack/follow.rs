@@ -81,7 +81,7 @@ pub(super) async fn follow(client: &Client, flags: FollowFlags) -> Result<()> {
         constraints: flags.constraints,
     });
     let earlier = watch::read(client, &stack).await?.and_then(|found| found.revisions.into_iter().next());
-    let answer = client.stacks().follow(&stack, &FollowRequest { settings }).await?;
+    let answer = client.stacks().follow(&stack, &FollowRequest { settings, expected: None }).await?;
     let source = read(client, &stack).await?;
     line(format!("Stack {stack} syncs with {}", source.location()))?;
     if !answer.webhook_secret.is_empty() {
@@ -143,6 +143,11 @@ async fn await_revision(client: &Client, stack: &str) -> Result<Result<(String, 
 async fn read(client: &Client, stack: &str) -> Result<SourceDetails> {
     let source = watch::read(client, stack).await?.and_then(|found| found.source);
     source.with_context(|| format!("Git sync was turned off for stack {stack}"))
+}
+
+pub(super) async fn pause(client: &Client, stack: &str) -> Result<()> {
+    client.stacks().pause(stack).await?;
+    line(format!("Git sync is paused for stack {stack}; to resume: skep stack follow {stack}"))
 }
 
 pub(super) async fn unfollow(client: &Client, stack: &str) -> Result<()> {

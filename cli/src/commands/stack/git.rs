@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use skep_model::revision::CommitDetails;
 use tokio::process::Command;
 
 /// Git needs a second or two for a large work tree. A deployment must not wait for a file system that hangs.
@@ -22,6 +23,16 @@ pub(super) async fn commit(directory: &Path) -> Option<String> {
     // Before version 2.31, Git ignores settings in variables.
     git(directory, "config --get skep.cleared", &["skep.cleared"]).await?;
     commit_in(&git(directory, status, &cleared).await?)
+}
+
+/// The subject and the author of the commit that is checked out. Empty: Git does not tell them.
+pub(super) async fn details(directory: &Path) -> CommitDetails {
+    // Unlike `log`, this runs no program that the settings name for signatures.
+    let text = git(directory, "cat-file commit HEAD", &[]).await.unwrap_or_default();
+    let (head, message) = text.split_once("\n\n").unwrap_or_default();
+    let author = head.lines().find_map(|line| Some(line.strip_prefix("author ")?.split_once(" <")?.0));
+    let subject = message.lines().next().unwrap_or_default();
+    CommitDetails { subject: subject.to_owned(), author: author.unwrap_or_default().to_owned() }
 }
 
 /// The output of Git, which runs with these settings empty and fetches nothing.

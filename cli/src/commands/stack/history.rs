@@ -1,8 +1,8 @@
 //! `skep stack history` and `ls`: the revisions of stacks, who made them, what they changed, and how they ended.
 
-use anyhow::Result;
-use skep_client::Client;
+use anyhow::{Context as _, Result};
 use skep_client::revisions::ServiceHistories;
+use skep_client::{Client, build_log, history};
 use skep_model::conditions::SubjectKind;
 use skep_model::revision::{DeploymentResult, RevisionDetails};
 use skep_model::source::SourceDetails;
@@ -72,7 +72,8 @@ fn word(result: DeploymentResult) -> &'static str {
 fn tone_of_state(state: &str) -> Tone {
     match state.trim() {
         "deployed" => Tone::Good,
-        "failed" | "rolled back" => Tone::Bad,
+        "failed" | "rolled back" | "failed, rolled back" => Tone::Bad,
+        "restored" | "superseded" => Tone::Plain,
         _ => Tone::Warning,
     }
 }
@@ -87,11 +88,41 @@ pub(super) async fn print(client: &Client, stack: &str, format: Option<&str>) ->
         None | Some("table") if revisions.is_empty() => {
             output::line(format!("Stack {stack} has no revisions until \"skep stack deploy\" deploys it"))
         }
-        None | Some("table") => {
-            let histories = ServiceHistories::read(client, &found, &super::services(client, stack).await?).await?;
-            revisions.iter().try_for_each(|revision| output::text(&describe(revision, &histories, changes::width())))
-        }
+        None | Some("table") => print_lines(revisions),
         Some(format) => table::items(revisions, format),
+    }
+}
+
+fn print_lines(revisions: &[RevisionDetails]) -> Result<()> {
+    let mut table = Table::new(revisions);
+    table.column("Revision", "REVISION", |revision| revision.revision).essential();
+    table.column("Result", "RESULT", |revision| history::outcome(revision).to_string()).essential().tone(tone_of_state);
+    table.column("Description", "DESCRIPTION", history::description).essential();
+    table
+        .column("Commit", "COMMIT", RevisionDetails::short_commit)
+        .shown_if(revisions.iter().any(|revision| !revision.commit.is_empty()));
+    table.column("Author", "AUTHOR", history::author);
+    table.column("Started", "STARTED", |revision| human::ago(&revision.started_at));
+    table.column("Duration", "DURATION", history::duration).low_priority();
+    table.print_as(None)
+}
+
+pub(super) async fn print_one(client: &Client, stack: &str, number: u64) -> Result<()> {
+    let found = client.stacks().get(stack).await?;
+    let revision = found.revisions.iter().find(|revision| revision.revision == number);
+    let revision = revision.with_context(|| format!("stack {stack} does not have revision {number}"))?;
+    let histories = ServiceHistories::read(client, &found, &super::services(client, stack).await?).await?;
+    output::text(&describe(revision, &histories, changes::width()))?;
+    match build_log::of_revision(client, stack, revision).await {
+        Ok(lines) if lines.is_empty() => Ok(()),
+        Ok(lines) => {
+            output::line("\nBuild log:")?;
+            lines.iter().try_for_each(|line| output::line(&line.text))
+        }
+        Err(error) => {
+            output::note(format!("The build log is not shown: {}", output::error_text(&error.into())));
+            Ok(())
+        }
     }
 }
 

@@ -8,6 +8,7 @@ mod git;
 mod git_sync;
 mod history;
 mod plan;
+mod settings;
 mod watch;
 
 use anyhow::{Result, bail, ensure};
@@ -55,8 +56,13 @@ pub(crate) enum Command {
         /// Stack
         stack: String,
     },
-    /// List the revisions of a stack: who made them, what they changed, and how they ended
+    /// Change variables, secrets or configs of a stack as a new revision; without a change, list them
+    Set(settings::SetFlags),
+    /// List the revisions of a stack, with their authors and results
     History {
+        /// Show one revision in full: its changes, why it failed, and its build log
+        #[arg(long, conflicts_with = "format")]
+        revision: Option<u64>,
         /// Format output: json, or a template: '{{.Revision}} {{.Result}}'
         #[arg(long)]
         format: Option<String>,
@@ -75,6 +81,11 @@ pub(crate) enum Command {
     Rollback(deploy::RollbackFlags),
     /// Deploy each new commit of a Git repository; without an address, end a pause or try the newest commit again
     Follow(follow::FollowFlags),
+    /// Stop deploying new commits until `stack follow` resumes it
+    Pause {
+        /// Stack
+        stack: String,
+    },
     /// Stop following a repository; the stack stays as it is
     Unfollow {
         /// Stack
@@ -119,10 +130,13 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             let services = services(client, &stack).await?;
             logs::print(client, &services.iter().map(logs::LogSource::Service).collect::<Vec<_>>(), &flags).await
         }
-        Command::History { format, stack } => history::print(client, &stack, format.as_deref()).await,
+        Command::Set(flags) => Box::pin(settings::set(client, &flags)).await,
+        Command::History { revision: Some(revision), stack, .. } => history::print_one(client, &stack, revision).await,
+        Command::History { revision: None, format, stack } => history::print(client, &stack, format.as_deref()).await,
         Command::Wait { revision, stack } => wait(client, &stack, revision).await,
         Command::Rollback(flags) => deploy::rollback(client, &flags).await,
         Command::Follow(flags) => Box::pin(follow::follow(client, flags)).await,
+        Command::Pause { stack } => follow::pause(client, &stack).await,
         Command::Unfollow { stack } => follow::unfollow(client, &stack).await,
         #[cfg(target_os = "linux")]
         Command::GitSync { stack } => Box::pin(git_sync::run(client, &stack)).await,

@@ -1,16 +1,11 @@
 //! Formats the plan of a deployment, which the managers have computed. Pure.
 
-use serde_json::json;
 use skep_client::revisions::{self, IMAGE, IMAGE_ID, REPLICA_COUNT};
 use skep_model::revision::{RevisionDetails, StackAction, StackChange};
 use skep_model::stack::DeployAnswer;
 
-use crate::ui::changes::{self, Difference, differences};
-use crate::ui::human;
 use crate::ui::style::Tone;
-
-/// The most lines of a config that are shown.
-const MAX_LINES: usize = 10;
+use crate::ui::{changes, human};
 
 /// The settings that every plan shows, because they can't contain a password.
 const PUBLIC_VALUES: [&str; 3] = [IMAGE, IMAGE_ID, REPLICA_COUNT];
@@ -33,7 +28,7 @@ pub(super) fn text(plan: &DeployAnswer, detail: Detail, width: usize) -> String 
     }
     for change in &plan.changes {
         text.push_str(&format!("{}\n", heading(change)));
-        let mut shown = values(change);
+        let mut shown = revisions::of_planned_change(change);
         shown.retain(|value| detail == Detail::Values || PUBLIC_VALUES.contains(&value.path.as_str()));
         text.push_str(&changes::lines(&shown, width));
         text.extend(change.details.iter().map(|text| changes::wrap(&format!("    {text}"), width, "    ") + "\n"));
@@ -52,8 +47,8 @@ pub(super) fn text(plan: &DeployAnswer, detail: Detail, width: usize) -> String 
 /// The age, author, commit and note of a revision.
 pub(super) fn origin(revision: &RevisionDetails) -> String {
     let mut text = human::ago(&revision.started_at);
-    for (prefix, value) in [(" by ", &revision.author), ("  commit ", &revision.short_commit()), ("  ", &revision.note)]
-    {
+    let about = if revision.note.is_empty() { &revision.commit_details.subject } else { &revision.note };
+    for (prefix, value) in [(" by ", &revision.author), ("  commit ", &revision.short_commit()), ("  ", about)] {
         if !value.is_empty() {
             text.extend([prefix, value]);
         }
@@ -71,49 +66,12 @@ pub(super) fn heading(StackChange { kind, name, action, replaces_tasks, .. }: &S
     format!("{sign} {kind} {name}{}", if *replaces_tasks { ": its tasks are replaced" } else { "" })
 }
 
-fn values(change: &StackChange) -> Vec<Difference> {
-    if let Some([before, after]) = &change.texts {
-        return different_lines(before, after);
-    }
-    let found = revisions::of_change(change);
-    if found.is_empty() && change.before != change.after {
-        return vec![added("Settings", "same values, but their order changed".to_owned())];
-    }
-    found
-}
-
-fn different_lines(before: &str, after: &str) -> Vec<Difference> {
-    let lines = |text: &str| json!({ "Content": text.lines().collect::<Vec<_>>() });
-    let mut found = differences(&lines(before), &lines(after));
-    let more = found.len().saturating_sub(MAX_LINES);
-    found.truncate(MAX_LINES);
-    if more > 0 {
-        found.push(added("Content", format!("{more} more lines that differ")));
-    } else if found.is_empty() {
-        found.push(added("Content", "lines in another order".to_owned()));
-    }
-    found
-}
-
-fn added(path: &str, after: String) -> Difference {
-    Difference { path: path.to_owned(), before: String::new(), after }
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use skep_model::revision::StackObjectKind::{self, Network, Secret, Service};
 
     use super::*;
-
-    #[test]
-    fn the_lines_of_a_config_that_differ_are_shown() {
-        let many = (0..20).map(|number| number.to_string()).collect::<Vec<_>>().join("\n");
-        let shown =
-            |old: &str, new: &str| different_lines(old, new).iter().map(ToString::to_string).collect::<Vec<_>>();
-        assert_eq!(shown("a\nb\n", "a\nc\n"), ["- b", "+ c"]);
-        assert_eq!(shown("a\nb\n", "b\na\n"), ["+ lines in another order"]);
-        assert_eq!(shown("", &many).last().map(String::as_str), Some("+ 10 more lines that differ"));
-    }
 
     fn plan() -> DeployAnswer {
         let change = |kind: StackObjectKind, name: &str, action| StackChange {

@@ -19,7 +19,7 @@ const SELECTION: &str = "› ";
 /// The width of [`SELECTION`], and of the space between two columns.
 const GAP: u16 = 2;
 const MIN_NAME: u16 = 14;
-const MIN_GRAPH: u16 = 10;
+const MIN_GRAPH: u16 = 6;
 const MAX_GRAPH: u16 = 30;
 /// The least percent of a CPU, and the least bytes per second, that fill a graph.
 const MIN_CPU_SCALE: f32 = 10.0;
@@ -38,6 +38,7 @@ enum Field {
     Network,
     NetworkGraph,
     Requests,
+    Errors,
     Disk,
 }
 
@@ -47,7 +48,10 @@ impl Field {
     }
 
     fn is_metric(self) -> bool {
-        matches!(self, Self::Count | Self::Cpu | Self::Memory | Self::Network | Self::Requests | Self::Disk)
+        matches!(
+            self,
+            Self::Count | Self::Cpu | Self::Memory | Self::Network | Self::Requests | Self::Errors | Self::Disk
+        )
     }
 
     fn header(self, app: &App) -> Line<'static> {
@@ -60,6 +64,7 @@ impl Field {
             Self::Memory => ("MEMORY", Some(SortKey::Memory)),
             Self::Network => ("NET/S", Some(SortKey::Network)),
             Self::Requests => ("REQ/S", None),
+            Self::Errors => ("5XX/S", None),
             Self::Disk => ("DISK", None),
             Self::CpuGraph | Self::MemoryGraph | Self::NetworkGraph => ("10 MIN", None),
         };
@@ -69,6 +74,7 @@ impl Field {
     fn cell(self, row: &ListRow, width: u16) -> Line<'static> {
         let metric =
             |value: Option<f64>, text: fn(f64) -> String| value.map_or("–".dim(), |number| text(number).into());
+        let rate = |rate: f64| format!("{rate:.*}", usize::from(rate < 99.0));
         let graph = |series, min_scale| sparkline(series, width.into(), min_scale).dim();
         // The top is above the highest value, or constant memory would fill the whole graph.
         let peak_memory = row.trends.memory.values().fold(0.0, f32::max);
@@ -81,7 +87,9 @@ impl Field {
             Self::Cpu => metric(row.cpu, |cpu| format!("{cpu:.*}%", usize::from(cpu < 999.0))),
             Self::Memory => metric(row.memory, binary_size),
             Self::Network => metric(row.network, |bytes| decimal_size(bytes.round())),
-            Self::Requests => metric(row.requests, |rate| format!("{rate:.*}", usize::from(rate < 99.0))),
+            Self::Requests => metric(row.requests, rate),
+            Self::Errors if row.errors > Some(0.0) => metric(row.errors, rate).red().bold(),
+            Self::Errors => metric(row.errors, rate),
             Self::Disk => metric(row.disk, |percent| format!("{percent:.0}%")),
             Self::CpuGraph => graph(&row.trends.cpu, cpu_scale),
             Self::MemoryGraph => graph(&row.trends.memory, memory_scale),
@@ -102,7 +110,7 @@ impl Field {
             Self::Node => longest(|row| &row.node, 20).max(4),
             Self::Cpu | Self::Network => 6,
             Self::Memory => 8,
-            Self::Requests => 5 * u16::from(rows.iter().any(|row| row.requests.is_some())),
+            Self::Requests | Self::Errors => 5 * u16::from(rows.iter().any(|row| row.requests.is_some())),
             Self::Disk => 4 * u16::from(rows.iter().any(|row| row.disk.is_some())),
             Self::CpuGraph | Self::MemoryGraph | Self::NetworkGraph => MIN_GRAPH,
         }
@@ -113,7 +121,7 @@ impl Field {
 fn columns(app: &App, room: u16) -> Vec<(Field, u16)> {
     use Field::*;
     let place = if app.tab == Tab::Tasks { Node } else { Count };
-    let all = [Name, State, place, Cpu, CpuGraph, Memory, MemoryGraph, Network, NetworkGraph, Requests, Disk];
+    let all = [Name, State, place, Cpu, CpuGraph, Memory, MemoryGraph, Network, NetworkGraph, Requests, Errors, Disk];
     let mut columns: Vec<_> =
         all.into_iter().map(|column| (column, column.width(&app.rows))).filter(|sized| sized.1 > 0).collect();
     let needed = |columns: &[(Field, u16)]| columns.iter().map(|(_, width)| width + GAP).sum::<u16>();
@@ -125,7 +133,7 @@ fn columns(app: &App, room: u16) -> Vec<(Field, u16)> {
     };
     let traffic = if app.sort == SortKey::Network { Memory } else { Network };
     // A column that does not fit would lose the first digits of its numbers.
-    for field in [first, second, traffic, Name, last, Requests, Disk, place, Network, Memory, Cpu] {
+    for field in [first, second, traffic, Name, last, Requests, Disk, place, Network, Errors, Memory, Cpu] {
         let excess = needed(&columns).saturating_sub(room);
         if field == Name {
             columns[0].1 = columns[0].1.saturating_sub(excess).max(MIN_NAME);

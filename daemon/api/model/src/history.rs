@@ -127,7 +127,7 @@ impl ServiceHistory {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RouteHistory {
-    /// The method, and the path with its ids collapsed, such as `GET /orders/{id}`.
+    /// The method, and the path with its ids collapsed, such as `GET /orders/{id}`. `other paths` has the rest.
     pub name: String,
     /// Requests per second.
     pub requests: Series,

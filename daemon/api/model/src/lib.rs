@@ -20,6 +20,7 @@ pub mod recovery;
 pub mod revision;
 pub mod routes;
 pub mod service;
+pub mod settings;
 pub mod source;
 mod spec;
 pub mod stack;

@@ -32,6 +32,9 @@ pub struct MoveStatus {
     pub adopt: bool,
     /// The volumes were lost, and continue with a backup or an earlier copy.
     pub recovery: bool,
+    /// With `Recovery`: the volume was not lost, and a user has chosen to return to a backup.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub restore: bool,
     /// A standby copy has taken over, and may lack the writes from this time on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_from: Option<String>,

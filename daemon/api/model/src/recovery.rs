@@ -104,6 +104,10 @@ pub struct RecoveryRequest {
     pub repository: Option<RepositoryAccess>,
     /// Prefixes of the ids of snapshots that are used instead of the newest copies of their volumes.
     pub snapshots: Vec<String>,
+    /// The volume is not lost, and the snapshot replaces its content. Its services stop only for the switch, and its
+    /// node keeps the former content under another name.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub restore: bool,
     /// The `Fingerprint` of the plan that the user has accepted. Without it, nothing changes, and the answer is a plan.
     pub confirmed: Option<String>,
 }

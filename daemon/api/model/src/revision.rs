@@ -19,6 +19,12 @@ pub struct RevisionDetails {
     pub note: String,
     /// The Git commit of its files, with `-dirty` if they differed from it. A rollback keeps it too. Empty: not known.
     pub commit: String,
+    /// The message and the author of that commit.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub commit_details: CommitDetails,
+    /// When Git sync began to read and build the commit. Absent: Git sync has not made this revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub build_started_at: Option<String>,
     /// For a rollback: the note of its own request.
     pub rollback_note: String,
     /// When it was stored.
@@ -61,6 +67,21 @@ impl RevisionDetails {
         let (id, mark) = self.commit.split_at(self.commit.find('-').unwrap_or(self.commit.len()));
         format!("{id:.7}{mark}")
     }
+
+    /// Whether a rollback may return to it.
+    pub fn is_good(&self) -> bool {
+        self.result == DeploymentResult::Deployed
+    }
+}
+
+/// What a Git commit says about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CommitDetails {
+    /// The first line of its message. Empty: not known.
+    pub subject: String,
+    /// The name of its author. Empty: not known.
+    pub author: String,
 }
 
 /// How a deployment has ended.

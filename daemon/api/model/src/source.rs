@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::revision::{DeploymentResult, RevisionDetails};
+use crate::revision::{CommitDetails, DeploymentResult, RevisionDetails};
 
 /// Which files a stack follows, and how.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -40,6 +40,31 @@ pub struct FollowSettings {
 pub struct FollowRequest {
     /// Absent: the stack keeps its settings.
     pub settings: Option<FollowSettings>,
+    /// The request is refused unless the stack has these settings; empty ones: it has none. Absent: it may have any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expected: Option<FollowSettings>,
+}
+
+/// The body of `POST /stacks/{name}/source/preview`. It has no `Debug`, because of the credentials.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PreviewRequest {
+    /// What the stack would follow. It can name only the secrets that the stack's present settings name.
+    pub settings: FollowSettings,
+    /// `TOKEN` or `USER:TOKEN`, instead of the secret with the credentials. Empty: that secret counts.
+    pub credentials: String,
+}
+
+/// The first line of the answer to a [`PreviewRequest`]. It has no `Debug`, because variables are often passwords.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PreviewHead {
+    /// The id of the newest commit.
+    pub commit: String,
+    /// Its message and author.
+    pub details: CommitDetails,
+    /// The lines that Git sync would add to its `.env`.
+    pub variables: String,
 }
 
 /// The answer to a [`FollowRequest`]. It has no `Debug`, because of the secret.
@@ -62,7 +87,7 @@ pub struct SourceDetails {
     /// Empty: there is no webhook.
     #[serde(rename = "WebhookURL")]
     pub webhook_url: String,
-    /// A rollback or removal by a user has paused the following.
+    /// A user has paused the following, also by a rollback or a removal.
     pub paused: bool,
     /// When a manager last asked the Git server.
     #[serde(rename = "LookedAt")]
@@ -72,6 +97,12 @@ pub struct SourceDetails {
     pub poll_error: String,
     /// The newest commit that a poll has found.
     pub commit: String,
+    /// Its message and author, once its files were fetched.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub commit_details: CommitDetails,
+    /// When Git sync last began to read and build it. Absent: it has not yet, or the commit has a revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub build_started_at: Option<String>,
     /// The revision with the content of that commit; an earlier one if it changes nothing. Absent: there is none yet.
     pub revision: Option<u64>,
     /// Why the commit has no revision. Empty: nothing has failed so far.

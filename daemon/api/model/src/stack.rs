@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::docker;
-use crate::revision::{RevisionDetails, StackChange};
+use crate::revision::{CommitDetails, RevisionDetails, StackChange};
 use crate::source::SourceDetails;
 
 /// An application, with the names that its objects have in the cluster. It has only the objects that belong to the
@@ -30,6 +30,13 @@ pub struct Document {
     pub configs: Vec<docker::ConfigSpec>,
     /// The names of volumes that have to exist on a node.
     pub external_volumes: Vec<String>,
+    /// The names of those in `Secrets` that keep the data which they have in the stack now.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub kept_secrets: Vec<String>,
+    /// The text files from which the document was made, by their relative paths; 512 KiB at most. The managers store
+    /// them with the revision, and do not read them. All who may deploy the stack can, so leave out secrets.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub project: BTreeMap<String, String>,
     /// What happens if the deployment fails.
     pub on_failure: OnFailure,
     /// What happens if the revision fails in the five minutes after its deployment. Absent: it is kept.
@@ -60,6 +67,9 @@ pub struct DocumentService {
     /// The id of the image that the client has built under the name in the spec. The service gets it, also if another
     /// build has taken the name since. Empty: the name is resolved.
     pub built_image: String,
+    /// Only for a plan: the image has yet to be built, so its name is not resolved.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unbuilt: bool,
     /// No registry resolves the name of the image. The document is refused unless a manager has built, loaded or pulled
     /// it.
     pub never_pull: bool,
@@ -119,6 +129,13 @@ pub struct DeployRequest {
     /// The id of the Git commit of the document's files, with `-dirty` if they differ from it. Empty: not known.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub commit: String,
+    /// The message and the author of that commit.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub commit_details: CommitDetails,
+    /// Only returns the plan that the Git sync service of the stack would get, if the stack had grants for its ports.
+    /// Needs the role admin for all stacks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub plan_git_sync: bool,
     /// For the Git sync service of a repository: the number of the attempt that the document is for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub attempt: Option<u64>,
@@ -173,6 +190,9 @@ pub struct DeployAnswer {
     pub notes: Vec<String>,
     /// The notes that put data at risk, and so need confirmation.
     pub risks: Vec<String>,
+    /// For `PlanGitSync`: the published ports for which the stack needs a grant.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing_ports: Vec<u16>,
     /// If nothing changes: what is wrong with the services as they are.
     pub problems: Vec<String>,
 }
@@ -217,6 +237,12 @@ pub struct StackDetails {
     /// The repository that it follows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceDetails>,
+    /// The managers have the files of the last requested revision: see `GET /stacks/{name}/settings`. Not in a list.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_project: bool,
+    /// The last good revision before the current one. Absent: there is none. Not in a list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollback_target: Option<u64>,
 }
 
 /// The progress of one service in a deployment.

@@ -19,6 +19,7 @@ use gix::objs::tree::EntryKind;
 use gix::objs::{CommitRefIter, Kind, TreeRefIter};
 use reqwest::Url;
 use skep_build::Repository;
+use skep_model::revision::CommitDetails;
 use skep_registry::redirect::is_same_server;
 use tokio_util::sync::CancellationToken;
 
@@ -36,6 +37,8 @@ use tree::{MAX_LIST, Tree};
 const MAX_GITMODULES: usize = 256 << 10;
 /// Maximum number of submodules, with those of submodules.
 const MAX_SUBMODULES: usize = 200;
+/// Maximum length of the subject and the author of a commit.
+const MAX_DETAIL_CHARS: usize = 200;
 /// The limit for the build of an administrator.
 const MAX_BUILD_SIZE: Size = Size { entries: 1_000_000, bytes: u64::MAX };
 
@@ -64,6 +67,24 @@ impl GitAccess {
     }
 }
 
+/// A commit that was fetched.
+pub(crate) struct Commit {
+    pub(crate) id: String,
+    pub(crate) details: CommitDetails,
+}
+
+impl Commit {
+    /// A commit whose text is malformed has no details.
+    fn read(id: ObjectId, text: &[u8]) -> Self {
+        let parts = || CommitRefIter::from_bytes(text, HASH);
+        let message = parts().message().map(ToString::to_string).unwrap_or_default();
+        let author = parts().author().map(|author| author.name.to_string()).unwrap_or_default();
+        let line =
+            |text: &str| skep_common::text::line(text.trim().lines().next().unwrap_or_default(), MAX_DETAIL_CHARS);
+        Self { id: id.to_string(), details: CommitDetails { subject: line(&message), author: line(&author) } }
+    }
+}
+
 /// A submodule whose files are to be fetched.
 struct Submodule {
     repository: Repository,
@@ -84,17 +105,17 @@ pub(crate) async fn checkout(
         let mut directory = Directory::new(&to).map_err(|why| fetch.error(why))?;
         let commit = fetch.all(&pack, &mut directory)?;
         directory.finish().map_err(|why| fetch.error(why))?;
-        Ok(commit)
+        Ok(commit.id)
     })
     .await
 }
 
-/// Like [`checkout`], but creates none of the files. Returns the id of the commit, and a tar archive with them.
+/// Like [`checkout`], but creates none of the files. Returns the commit, and a tar archive with them.
 pub(crate) async fn archive(
     repository: &Repository,
     access: GitAccess,
     scratch: &Path,
-) -> Result<(String, File), Error> {
+) -> Result<(Commit, File), Error> {
     let scratch = scratch.to_owned();
     blocking(repository, access, move |fetch| {
         let mut archive = Archive::new(&scratch).map_err(|why| fetch.error(why))?;
@@ -138,7 +159,7 @@ impl Fetch {
     }
 
     /// `pack`: the temporary file for each pack.
-    fn all(&self, pack: &Path, target: &mut dyn CheckoutTarget) -> Result<String, Error> {
+    fn all(&self, pack: &Path, target: &mut dyn CheckoutTarget) -> Result<Commit, Error> {
         let mut total = Size::default();
         let mut one = |repository: &Repository, prefix: &Path| {
             let written = self.one(repository, prefix, pack, &mut *target, &mut total);
@@ -153,7 +174,7 @@ impl Fetch {
             }
             left.extend(one(&module.repository, &module.path)?.1);
         }
-        Ok(commit.to_string())
+        Ok(commit)
     }
 
     /// Writes one repository below `prefix`, and adds its size to `total`. The directories of submodules stay empty.
@@ -164,7 +185,7 @@ impl Fetch {
         pack_path: &Path,
         target: &mut dyn CheckoutTarget,
         total: &mut Size,
-    ) -> io::Result<(ObjectId, Vec<Submodule>)> {
+    ) -> io::Result<(Commit, Vec<Submodule>)> {
         let (before, limit) = (*total, self.access.max_size);
         let mut remote = self.open(repository)?;
         let commit = remote.resolve(&repository.reference)?;
@@ -178,7 +199,7 @@ impl Fetch {
         tree.measure(total, limit)?;
         target.require_room(Size { entries: total.entries - before.entries, bytes: total.bytes - before.bytes })?;
         let commits = write_tree(&tree, target)?;
-        Ok((commit, locate_submodules(&tree, root, repository, commits)?))
+        Ok((Commit::read(commit, &text), locate_submodules(&tree, root, repository, commits)?))
     }
 
     fn open(&self, repository: &Repository) -> io::Result<Remote> {

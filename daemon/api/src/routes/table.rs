@@ -153,6 +153,9 @@ pub(super) fn swarm() -> Vec<Row<SharedContext<SwarmContext>>> {
         // Also for a dry run, which tells whether a secret has some content.
         skep(Post, "/stacks/{name}/deploy", stacks::deploy, Change(On::Stack), Never),
         skep(Post, "/stacks/{name}/rollback", stacks::rollback, Change(On::Stack), Never),
+        skep(Get, "/stacks/{name}/settings", stacks::settings, Read(On::Stack), Never),
+        skep(Post, "/stacks/{name}/settings", stacks::set, Change(On::Stack), Never),
+        skep(Post, "/stacks/{name}/source/pause", stacks::source::pause, Administration, Never),
         skep(Post, "/stacks/{name}/source", stacks::source::follow, Administration, Never),
         skep(Delete, "/stacks/{name}/source", stacks::source::unfollow, Administration, Never),
         skep(Post, "/stacks/{name}/source/look", stacks::source::poll, Following, Never),
@@ -230,6 +233,7 @@ pub(super) fn engine() -> Vec<Row<SharedContext<EngineContext>>> {
         // The node connects to the registry. Clients ask this before they change a service.
         docker(Get, "/distribution/{*name}", registries::distribution, Change(On::Image), Never),
 
+        skep(Post, "/stacks/{name}/source/preview", stacks::source::preview, Administration, Never),
         skep(Get, "/stacks/{name}/source/files", stacks::source::files, Following, Never),
         docker(Post, "/build", build::build, Change(On::Image), Never),
         docker(Post, "/build/cancel", buildkit::query::cancel, Change(On::Machine), Never),

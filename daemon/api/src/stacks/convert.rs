@@ -1,12 +1,18 @@
 //! Converts the requests and answers of stacks. Pure.
 
-use skep_model::revision::{DeploymentResult, RevisionDetails, StackAction, StackChange, StackObjectKind};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use skep_model::revision::{
+    CommitDetails, DeploymentResult, RevisionDetails, StackAction, StackChange, StackObjectKind,
+};
+use skep_model::settings::{SettingAction, SettingChange, SettingValue, StackSetting, StackSettings};
 use skep_model::source::{FollowSettings, SourceDetails};
 use skep_model::stack::{
     DependencyCondition, DeployAnswer, DeployDecision, DeployOptions, Document, ServiceDependency, StackDetails,
     StackProgress,
 };
 use skep_proto::v1;
+use skep_proto::v1::stack_edit::Change;
 
 use crate::ApiError;
 use crate::convert::{Error, network, secret, service};
@@ -31,7 +37,7 @@ pub(super) fn document_in(document: Document, services: Vec<v1::StackService>) -
         };
         models.into_iter().map(one).collect()
     }
-    let Document { mut networks, secrets, configs, external_volumes, .. } = document;
+    let Document { mut networks, secrets, configs, external_volumes, kept_secrets, project, .. } = document;
     for network in networks.iter_mut().filter(|network| network.driver.as_ref().is_none_or(String::is_empty)) {
         network.driver = Some("overlay".to_owned());
     }
@@ -41,7 +47,59 @@ pub(super) fn document_in(document: Document, services: Vec<v1::StackService>) -
         secrets: each(StackObjectKind::Secret, secrets, |secret| secret.name.clone(), secret::secret_in)?,
         configs: each(StackObjectKind::Config, configs, |config| config.name.clone(), secret::config_in)?,
         external_volumes,
+        kept_secrets,
+        project,
     })
+}
+
+pub(super) fn edit_in(SettingChange { setting, action }: SettingChange) -> Result<v1::StackEdit, ApiError> {
+    let (kind, name, variable) = match setting {
+        StackSetting::Variable { name, service } => (v1::StackObjectKind::Service, service, name),
+        StackSetting::Secret { name } => (v1::StackObjectKind::Secret, name, String::new()),
+        StackSetting::Config { name } => (v1::StackObjectKind::Config, name, String::new()),
+    };
+    let object = v1::StackObject::new(kind, &name);
+    let change = match action {
+        SettingAction::Set(text) if kind == v1::StackObjectKind::Service => Change::Set(text.into()),
+        SettingAction::Set(encoded) => {
+            let invalid = |_| ApiError::bad_request(format!("{object}: its content is not Base64"));
+            Change::Set(STANDARD.decode(encoded).map_err(invalid)?.into())
+        }
+        SettingAction::Unset => Change::Unset(true),
+        SettingAction::Reset => Change::Reset(true),
+    };
+    Ok(v1::StackEdit { setting: Some(v1::StackSetting { object: Some(object), variable }), change: Some(change) })
+}
+
+pub(super) fn stack_settings_out(given: v1::StackSettings) -> StackSettings {
+    let v1::StackSettings { stack: _, revision, settings, services, project, project_revision, keeps_overrides } =
+        given;
+    let settings = settings.into_iter().map(setting_out).collect();
+    StackSettings { revision, settings, services, project, project_revision, keeps_overrides }
+}
+
+fn setting_out(given: v1::SettingValue) -> SettingValue {
+    let (object, variable) = (given.setting().object().clone(), given.setting().variable.clone());
+    let setting = match object.kind() {
+        v1::StackObjectKind::Secret => StackSetting::Secret { name: object.name },
+        v1::StackObjectKind::Config => StackSetting::Config { name: object.name },
+        v1::StackObjectKind::Service | v1::StackObjectKind::Network => {
+            StackSetting::Variable { name: variable, service: object.name }
+        }
+    };
+    SettingValue { setting, value: given.value, is_override: given.is_override, version_id: given.version_id }
+}
+
+pub(super) fn details_in(CommitDetails { subject, author }: CommitDetails) -> Option<v1::CommitDetails> {
+    Some(v1::CommitDetails { subject, author }).filter(|details| *details != v1::CommitDetails::default())
+}
+
+fn details_out(details: Option<v1::CommitDetails>) -> CommitDetails {
+    details.map(|v1::CommitDetails { subject, author }| CommitDetails { subject, author }).unwrap_or_default()
+}
+
+fn time_out(unix_ns: i64) -> Option<String> {
+    (unix_ns != 0).then(|| rfc3339(unix_ns))
 }
 
 pub(super) fn dependency_in(ServiceDependency { service, condition }: ServiceDependency) -> v1::StackDependency {
@@ -69,6 +127,7 @@ pub(super) fn answer_out(answer: v1::DeployStackResponse) -> DeployAnswer {
         notes: answer.notes,
         risks: answer.risks,
         problems: answer.problems,
+        missing_ports: answer.missing_ports.into_iter().filter_map(|port| port.try_into().ok()).collect(),
     }
 }
 
@@ -96,7 +155,19 @@ pub(super) fn change_out(change: v1::StackChange) -> StackChange {
 }
 
 pub(super) fn stack_out(view: v1::StackView) -> StackDetails {
-    let v1::StackView { name, services, removing, deployments, progress, mut logs, urls, dependencies, source } = view;
+    let v1::StackView {
+        name,
+        services,
+        removing,
+        deployments,
+        progress,
+        mut logs,
+        urls,
+        dependencies,
+        source,
+        has_project,
+        rollback_target,
+    } = view;
     let revision = |deployment: v1::StackDeployment| {
         let failed_task_log = logs.remove(&deployment.number).unwrap_or_default().lines;
         RevisionDetails { failed_task_log, ..revision_out(deployment) }
@@ -108,7 +179,19 @@ pub(super) fn stack_out(view: v1::StackView) -> StackDetails {
     let revisions = deployments.into_iter().map(revision).collect();
     let dependencies = dependencies.into_iter().map(|(service, all)| (service, all.services)).collect();
     let source = source.as_ref().map(source_out);
-    StackDetails { name, services, removing, revisions, progress: progress.collect(), urls, dependencies, source }
+    let (progress, rollback_target) = (progress.collect(), (rollback_target != 0).then_some(rollback_target));
+    StackDetails {
+        name,
+        services,
+        removing,
+        revisions,
+        progress,
+        urls,
+        dependencies,
+        source,
+        has_project,
+        rollback_target,
+    }
 }
 
 pub(super) fn settings_in(settings: FollowSettings) -> v1::SourceSettings {
@@ -156,6 +239,8 @@ fn source_out(source: &v1::StackSource) -> SourceDetails {
         polled_at: rfc3339(source.polled_ns),
         poll_error: source.poll_error.clone(),
         commit: attempt.commit.clone(),
+        commit_details: details_out(attempt.details.clone()),
+        build_started_at: time_out(attempt.fetched_ns),
         revision: (attempt.revision != 0).then_some(attempt.revision),
         refusal: attempt.refusal.clone(),
     }
@@ -163,7 +248,8 @@ fn source_out(source: &v1::StackSource) -> SourceDetails {
 
 fn revision_out(deployment: v1::StackDeployment) -> RevisionDetails {
     let number = |number: u64| (number != 0).then_some(number);
-    let v1::StackProvenance { commit, rollback_note } = deployment.provenance.clone().unwrap_or_default();
+    let v1::StackProvenance { commit, rollback_note, details, build_started_ns, is_edit: _ } =
+        deployment.provenance.clone().unwrap_or_default();
     RevisionDetails {
         result: match deployment.result() {
             v1::DeploymentResult::Deploying => DeploymentResult::Deploying,
@@ -176,12 +262,14 @@ fn revision_out(deployment: v1::StackDeployment) -> RevisionDetails {
         author: deployment.author,
         note: deployment.note,
         commit,
+        commit_details: details_out(details),
+        build_started_at: time_out(build_started_ns),
         rollback_note,
         started_at: rfc3339(deployment.started_ns),
-        ended_at: (deployment.ended_ns != 0).then(|| rfc3339(deployment.ended_ns)),
+        ended_at: time_out(deployment.ended_ns),
         restores: number(deployment.restores),
         undoes: number(deployment.undoes),
-        monitored_until: (deployment.monitored_until_ns != 0).then(|| rfc3339(deployment.monitored_until_ns)),
+        monitored_until: time_out(deployment.monitored_until_ns),
         failed_late: deployment.failed_late,
         cause: deployment.cause,
         failed_task_id: deployment.failed_task_id,

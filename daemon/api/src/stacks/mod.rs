@@ -13,6 +13,7 @@ use axum::response::Response;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use skep_model::revision::StackObjectKind;
+use skep_model::settings::{SettingsRequest, StackSettings};
 use skep_model::stack::{DeployAnswer, DeployRequest, DocumentService, RollbackRequest, StackDetails, StackRemoval};
 use skep_proto::v1;
 use tonic::Request;
@@ -26,6 +27,8 @@ use crate::{ApiError, Swarm, services};
 
 /// The number of services whose images and ports are looked up at the same time.
 const PARALLEL_LOOKUPS: usize = 16;
+/// The leader searches the stack for each change of a request.
+const MAX_CHANGES: usize = 1000;
 
 /// Lists the stacks.
 ///
@@ -65,7 +68,16 @@ pub(crate) async fn deploy(
     Path(name): Path,
     LargeJson(body): LargeJson<DeployRequest>,
 ) -> Result<SortedJson<DeployAnswer>, ApiError> {
-    let DeployRequest { mut document, prune, commit, attempt, confirmed, options } = body;
+    let DeployRequest { mut document, prune, commit, commit_details, plan_git_sync, attempt, confirmed, mut options } =
+        body;
+    options.dry_run |= plan_git_sync;
+    let unbuilt = document.services.iter().filter(|service| service.unbuilt);
+    let unbuilt: BTreeSet<String> = unbuilt.filter_map(|service| service.spec.name.clone()).collect();
+    if !unbuilt.is_empty() && !plan_git_sync {
+        return Err(ApiError::bad_request(
+            "only a plan for Git sync can have images that are not built; build them first",
+        ));
+    }
     if attempt.is_some() && swarm.caller.permit().is_some() && !swarm.caller.is_git_sync_of(&name) {
         let text =
             format!("access denied: only the Git sync service of stack {name} may send an attempt; deploy without one");
@@ -87,12 +99,15 @@ pub(crate) async fn deploy(
     let specs: Vec<v1::ServiceSpec> = services.iter().map(|service| service.spec().clone()).collect();
     let surveyor =
         survey::Surveyor { swarm: &swarm, resolver: &*resolver, specs: &specs, existing: &existing, running: &running };
+    let specs: Vec<_> = specs.iter().filter(|spec| !unbuilt.contains(&spec.annotations().name)).collect();
     let lookups: Vec<_> = specs.iter().map(|spec| surveyor.survey(spec)).collect();
     let (surveys, images): (Vec<_>, Vec<_>) = stream::iter(lookups).buffered(PARALLEL_LOOKUPS).unzip().await;
     let request = v1::DeployStackRequest {
         surveys: specs.iter().map(|spec| spec.annotations().name.clone()).zip(surveys).collect(),
         prune,
         commit,
+        commit_details: convert::details_in(commit_details),
+        plans_git_sync: plan_git_sync,
         attempt: attempt.unwrap_or(0),
         confirmed,
         keeps_failure: document.on_failure == skep_model::stack::OnFailure::Keep,
@@ -117,7 +132,7 @@ async fn complete(
     resolver: &dyn ImageResolver,
     stack: &str,
     existing: &BTreeMap<String, v1::ServiceSpec>,
-    DocumentService { spec, depends_on, keep_image, built_image, never_pull, registry_auth }: DocumentService,
+    DocumentService { spec, depends_on, keep_image, built_image, unbuilt, never_pull, registry_auth }: DocumentService,
 ) -> Result<(v1::StackService, Vec<String>), ApiError> {
     let name = spec.name.clone().unwrap_or_default();
     let named = |error: ApiError| ApiError::new(error.status, format!("service {name}: {}", error.message));
@@ -139,11 +154,56 @@ async fn complete(
     services::image::check_unpinned(&spec).map_err(named)?;
     // The leader decides whether the digest of a followed tag is used.
     let lookup = services::image::NameLookup { again: !keep_image, never_pull, built_image: &built_image };
-    let of_image = services::image::resolve(swarm, resolver, &mut spec, before, lookup, &headers).await;
+    let of_image = match unbuilt {
+        true => Ok(keep_build(&mut spec, before)),
+        false => services::image::resolve(swarm, resolver, &mut spec, before, lookup, &headers).await,
+    };
     let warnings = of_ports.into_iter().chain(of_image.map_err(named)?);
     let warnings = warnings.map(|warning| format!("service {name}: {warning}")).collect();
     let depends_on = depends_on.into_iter().map(convert::dependency_in).collect();
     Ok((v1::StackService { spec: Some(spec), depends_on, is_leftover: false, has_no_update_order }, warnings))
+}
+
+/// Plans a service with its last build, because nobody knows yet whether the next one differs. Returns a note.
+fn keep_build(spec: &mut v1::ServiceSpec, before: Option<&v1::ServiceSpec>) -> Option<String> {
+    let container = spec.task.as_mut()?.container.as_mut()?;
+    if let Some(last) = before.map(|before| before.task().container()).filter(|last| last.image == container.image) {
+        container.image_digest.clone_from(&last.image_digest);
+    }
+    Some("its image is built from the commit first".to_owned())
+}
+
+/// Lists the variables, secrets and configs of a stack, with the files of its project. It has no data of secrets.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/stacks/{name}/settings", operation_id = "StackSettings",
+    responses((status = 200, description = "The settings.", body = StackSettings)),
+))]
+pub(crate) async fn settings(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<StackSettings>, ApiError> {
+    let found = swarm.control().await?.get_stack_settings(swarm.call(v1::GetRequest { reference })).await?;
+    Ok(SortedJson(convert::stack_settings_out(found.into_inner())))
+}
+
+/// Changes variables, secrets and configs of a stack as one revision, or only returns the plan for that.
+///
+/// Later commits and projects keep the new values.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/stacks/{name}/settings", operation_id = "StackSet",
+    request_body = SettingsRequest,
+    responses((status = 200, description = "The plan, and the number of the revision.", body = DeployAnswer)),
+))]
+pub(crate) async fn set(
+    swarm: Swarm,
+    Path(name): Path,
+    LargeJson(SettingsRequest { changes, options }): LargeJson<SettingsRequest>,
+) -> Result<SortedJson<DeployAnswer>, ApiError> {
+    if !(1..=MAX_CHANGES).contains(&changes.len()) {
+        return Err(ApiError::bad_request(format!("a request needs 1 to {MAX_CHANGES} changes")));
+    }
+    // A manager of an earlier version would take a request without a document for a rollback.
+    let (edits, document) =
+        (changes.into_iter().map(convert::edit_in).collect::<Result<_, _>>()?, Some(Default::default()));
+    let request = v1::DeployStackRequest { edits, document, ..convert::request_in(name, options) };
+    send(&swarm, request).await.map(SortedJson)
 }
 
 /// Deploys the content of an earlier revision as a new one, or only returns the plan for that.

@@ -5,20 +5,25 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
 use http::{StatusCode, header};
 use skep_build::Repository;
 use skep_domain::source::is_open;
-use skep_model::source::{FollowAnswer, FollowRequest, GitSyncOrder, GitSyncRefusal, SourceFilesQuery};
+use skep_model::source::{
+    FollowAnswer, FollowRequest, GitSyncOrder, GitSyncRefusal, PreviewHead, PreviewRequest, SourceFilesQuery,
+};
 use skep_proto::v1::source_change::Kind;
 use skep_proto::v1::{
-    SourceAccess, SourceAccessRequest, SourceChange, SourceChangeResponse, SourcePoll, SourceRefusal, SourceSettings,
+    SourceAccess, SourceAccessRequest, SourceChange, SourceChangeResponse, SourceFetch, SourcePoll, SourceRefusal,
+    SourceSettings,
 };
 use tokio::time::timeout;
 use tokio_util::io::ReaderStream;
 
 use super::convert;
 use crate::build::builder::Builder;
-use crate::build::git::{self, GitAccess, Login, Size};
+use crate::build::git::{self, Commit, GitAccess, Login, Size};
 use crate::protocol::body::{JsonBody, SortedJson};
 use crate::protocol::caller::Caller;
 use crate::protocol::lists::CHUNK_BYTES;
@@ -42,7 +47,7 @@ const MAX_SIZE: Size = Size { entries: 200_000, bytes: 1 << 30 };
 pub(crate) async fn follow(
     swarm: Swarm,
     Path(stack): Path,
-    JsonBody(FollowRequest { settings }): JsonBody<FollowRequest>,
+    JsonBody(FollowRequest { settings, expected }): JsonBody<FollowRequest>,
 ) -> Result<SortedJson<FollowAnswer>, ApiError> {
     let access = access(&swarm, &stack, settings.map(convert::settings_in)).await?;
     let poll = poll_repository(&access).await;
@@ -50,7 +55,50 @@ pub(crate) async fn follow(
         let url = &access.source().settings().url;
         return Err(ApiError::bad_request(format!("stack {stack} can't follow {url}: {}", poll.error)));
     }
-    Ok(SortedJson(FollowAnswer { webhook_secret: change(&swarm, &stack, Kind::Follow(poll)).await?.webhook_secret }))
+    let request = SourceChange { stack, expected: expected.map(convert::settings_in), kind: Some(Kind::Follow(poll)) };
+    Ok(SortedJson(FollowAnswer { webhook_secret: send(&swarm, request).await?.webhook_secret }))
+}
+
+/// Pauses the following: commits are still found, but not deployed. A deployment in progress continues.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/stacks/{name}/source/pause", operation_id = "StackPause",
+    responses((status = 204, description = "The following is paused.")),
+))]
+pub(crate) async fn pause(swarm: Swarm, Path(stack): Path) -> Result<StatusCode, ApiError> {
+    change(&swarm, &stack, Kind::Pause(true)).await.map(|_| StatusCode::NO_CONTENT)
+}
+
+/// Fetches what the Git sync service would get with some settings, so that a client can show a plan. Changes nothing.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/stacks/{name}/source/preview", operation_id = "StackSourcePreview",
+    request_body = PreviewRequest,
+    responses((status = 200, description = "One line of JSON, and then a tar archive with the files.", body = PreviewHead)),
+))]
+pub(crate) async fn preview(
+    swarm: Swarm,
+    State(builder): State<Builder>,
+    Path(stack): Path,
+    JsonBody(PreviewRequest { settings, credentials }): JsonBody<PreviewRequest>,
+) -> Result<Response, ApiError> {
+    // The answer has the variables, and the server gets the credentials. Neither may become a way to read any secret.
+    let stored = access(&swarm, &stack, None).await.unwrap_or_default().source().settings().clone();
+    let is_own = |given: &str, own: &str| given.is_empty() || given == own;
+    if !is_own(&settings.variables, &stored.variables) || !is_own(&settings.credentials, &stored.credentials) {
+        return Err(ApiError::bad_request(format!(
+            "a preview can only use the secrets that stack {stack} follows with"
+        )));
+    }
+    let mut access = access(&swarm, &stack, Some(convert::settings_in(settings))).await?;
+    if !access.error.is_empty() {
+        return Err(ApiError::bad_request(access.error));
+    }
+    if !credentials.is_empty() {
+        access.credentials = credentials;
+    }
+    let (Commit { id, details }, archive) = fetch(&builder, &access).await?;
+    let head = PreviewHead { commit: id, details, variables: access.variables };
+    let head = stream::iter([Ok(Bytes::from(format!("{}\n", serde_json::json!(head))))]);
+    Ok(Body::from_stream(head.chain(archive)).into_response())
 }
 
 /// Ends the following. The stack stays as it is.
@@ -89,19 +137,30 @@ pub(crate) async fn files(
     Path(stack): Path,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let (access, SourceFilesQuery { attempt }) = (access(&for_git_sync(swarm), &stack, None).await?, params.read()?);
+    let swarm = for_git_sync(swarm);
+    let (access, SourceFilesQuery { attempt }) = (access(&swarm, &stack, None).await?, params.read()?);
     if !is_open(access.source(), attempt) {
         return Err(ApiError::conflict(format!("this commit is no longer pending for stack {stack}")));
     }
-    let workspace = builder.workspace().await?;
-    let (scratch, (branch, git_access)) = (workspace.directory()?, remote(&access));
-    let fetched = within(CHECKOUT_TIMEOUT, git::archive(&branch, git_access, &scratch)).await;
-    let (commit, archive) = fetched.map_err(ApiError::bad_request)?;
-    if commit != access.source().attempt().commit {
+    let (commit, archive) = fetch(&builder, &access).await?;
+    if commit.id != access.source().attempt().commit {
         return Err(ApiError::conflict("the branch has another commit now"));
     }
-    let body = ReaderStream::with_capacity(tokio::fs::File::from_std(archive), CHUNK_BYTES);
-    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(body)).into_response())
+    let fetched = Kind::Fetch(SourceFetch { attempt, details: convert::details_in(commit.details) });
+    // It is only for the history, and a leader of an earlier version refuses it.
+    if let Err(error) = change(&swarm, &stack, fetched).await {
+        tracing::debug!(stack, %error, "the details of the commit were not stored");
+    }
+    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response())
+}
+
+/// The newest commit, and a tar archive with its files.
+async fn fetch(builder: &Builder, access: &SourceAccess) -> Result<(Commit, ReaderStream<tokio::fs::File>), ApiError> {
+    let workspace = builder.workspace().await?;
+    let (scratch, (branch, git_access)) = (workspace.directory()?, remote(access));
+    let fetched = within(CHECKOUT_TIMEOUT, git::archive(&branch, git_access, &scratch)).await;
+    let (commit, archive) = fetched.map_err(ApiError::bad_request)?;
+    Ok((commit, ReaderStream::with_capacity(tokio::fs::File::from_std(archive), CHUNK_BYTES)))
 }
 
 /// Stores why the Git sync service has got no revision for a commit.
@@ -130,7 +189,11 @@ async fn access(swarm: &Swarm, stack: &str, settings: Option<SourceSettings>) ->
 }
 
 async fn change(swarm: &Swarm, stack: &str, kind: Kind) -> Result<SourceChangeResponse, ApiError> {
-    let (control, request) = (swarm.control().await?, SourceChange { stack: stack.to_owned(), kind: Some(kind) });
+    send(swarm, SourceChange { stack: stack.to_owned(), expected: None, kind: Some(kind) }).await
+}
+
+async fn send(swarm: &Swarm, request: SourceChange) -> Result<SourceChangeResponse, ApiError> {
+    let control = swarm.control().await?;
     Ok(swarm.retry_during_removal(|| control.change_source(swarm.authored_call(request.clone()))).await?.into_inner())
 }
 

@@ -22,7 +22,7 @@ pub(crate) async fn start(
     JsonBody(MoveRequest { node, adopt, force }): JsonBody<MoveRequest>,
 ) -> Result<SortedJson<MoveStatus>, ApiError> {
     let node = swarm.resolve_self(node).await;
-    let request = v1::MoveVolumeRequest { volume, node, adopt, force, recovery: Default::default() };
+    let request = v1::MoveVolumeRequest { volume, node, adopt, force, ..Default::default() };
     Ok(SortedJson(status(swarm.control().await?.move_volume(swarm.call(request)).await?.into_inner())))
 }
 
@@ -64,6 +64,7 @@ fn status(view: v1::VolumeMoveView) -> MoveStatus {
         target: view.target,
         adopt: record.adopt,
         recovery: record.is_recovery,
+        restore: record.is_restore,
         lost_from: record.lost.map(|lost| clock::rfc3339(lost.from_ns)),
         lost_until: record.lost.filter(|lost| lost.until_ns != 0).map(|lost| clock::rfc3339(lost.until_ns)),
         pass: record.pass,

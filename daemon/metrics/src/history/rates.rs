@@ -54,15 +54,34 @@ pub(crate) fn between(before: &Counters, now: &Counters) -> Frame {
     frame
 }
 
+/// The name for the requests whose routes the router does not list, such as those that have only had a 404.
+const OTHER_ROUTES: &str = "other paths";
+
 fn add_requests(frame: &mut Frame, service: &str, before: &ServiceTraffic, now: &ServiceTraffic, seconds: f32) {
     let Some(total) = request_rates(&before.total, &now.total, seconds) else { return };
     let sums = frame.services.entry(service.to_owned()).or_default();
     (sums.requests, sums.errors, sums.waiting) = (total.requests, total.errors, total.waiting);
+    let mut other = total;
     for (route, new) in &now.routes {
         let old = before.routes.get(route).copied().unwrap_or_default();
         if let Some(rates) = request_rates(&old, new, seconds) {
+            other = without(&other, &rates, seconds);
             frame.routes.insert(Frame::route_key(service, route), rates);
         }
+    }
+    if other.requests > 0.0 {
+        frame.routes.insert(Frame::route_key(service, OTHER_ROUTES), other);
+    }
+}
+
+fn without(all: &RouteFrame, part: &RouteFrame, seconds: f32) -> RouteFrame {
+    // Whole requests, so that no error of rounding remains.
+    let rest = |all: f32, part: f32| ((all - part) * seconds).round().max(0.0) / seconds;
+    RouteFrame {
+        requests: rest(all.requests, part.requests),
+        client_errors: rest(all.client_errors, part.client_errors),
+        errors: rest(all.errors, part.errors),
+        waiting: (all.waiting - part.waiting).max(0.0),
     }
 }
 

@@ -162,6 +162,42 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
 }
 
 #[test]
+fn a_backup_replaces_the_content_of_a_volume_that_is_in_use() -> Result<()> {
+    let site = Site::up("restore", 2)?;
+    let has_btrfs = fs::exists("/sys/fs/btrfs")?;
+    let standby = if has_btrfs { ",volume-label=skep.volume.standby=manual" } else { "" };
+    site.start_db(&format!("--mount source=data,target=/data{standby} --mount source=other,target=/other{standby}"))?;
+    let in_task = |script: &str| eventually("the task", || site.run("n1", &format!("skep exec db sh -c '{script}'")));
+    let await_health = || eventually("a healthy status", || site.run("n1", "skep status --all"));
+    await_health()?;
+    in_task("echo good > /data/rows")?;
+    site.run("n1", "skep backup enable data -r $PWD/own --env-file $PWD/env --schedule '0 0 29 2 *'")?;
+    in_task("echo damaged > /data/rows; echo newer > /other/rows")?;
+    site.refuses("n1", "skep backup restore data --restart --force --snapshot 0000", "has a snapshot 0000")?;
+    site.refuses("n1", "skep backup restore data --restart", "--force")?;
+
+    // A container that the managers can't stop would block the switch, with the service down.
+    site.cluster.load_shell("n2")?;
+    site.run("n2", "skep run --detach --name reader --volume data:/data:ro busybox sleep 1d")?;
+    site.refuses("n1", "skep backup restore data --restart --force", "its content is unchanged")?;
+    ensure!(in_task("cat /data/rows")?.trim() == "damaged");
+    site.run("n2", "skep rm --force reader")?;
+
+    site.prints("n1", "skep backup restore data --restart --force", "service db uses it there")?;
+    ensure!(in_task("cat /data/rows /other/rows")? == "good\nnewer\n");
+    let former = "$(skep volume ls --quiet | grep data-former-)";
+    site.prints("n2", &format!("skep run --rm --volume {former}:/former busybox cat /former/rows"), "damaged")?;
+    await_health()?;
+    site.prints("n1", "skep backup create data", "Snapshot")?;
+    if has_btrfs {
+        // The standby has the restored data, and not what it had before.
+        eventually("the move", || site.run("n1", "skep volume move data n1"))?;
+        ensure!(in_task("cat /data/rows /other/rows")? == "good\nnewer\n");
+    }
+    site.cluster.down()
+}
+
+#[test]
 fn a_recovery_takes_the_newer_of_a_retained_copy_and_a_backup() -> Result<()> {
     let site = Site::up("recover-kept", 3)?;
     site.start_db("--mount source=data,target=/data")?;

@@ -48,6 +48,27 @@ fn tasks(lines: &[String]) -> BTreeSet<String> {
 }
 
 #[test]
+fn past_lines_of_several_tasks_come_in_the_order_of_their_times_and_with_context() -> Result<()> {
+    let cluster = Cluster::up("ordered", 2, 1)?;
+    cluster.load_shell("n1")?;
+    let script = "for n in 1 2 3 4 5; do echo line-$n; usleep 200000; done; exec sleep 1d";
+    let create = "service create --name count --replicas 2 --update-monitor 1s --stop-signal KILL busybox sh -c";
+    cluster.skep("n1", &[create.split(' ').collect(), vec![script]].concat())?;
+    let logs = |flags: &[&str]| cluster.skep("n1", &[&["service", "logs"], flags, &["count"]].concat());
+    let all = eventually("all lines", || {
+        let all = logs(&["--timestamps", "--since", "yesterday"])?;
+        ensure!(all.lines().count() == 10, "{all}");
+        Ok(all)
+    })?;
+    ensure!(all.lines().is_sorted(), "{all}");
+    let around = logs(&["--grep", "line-3", "-C", "1"])?;
+    let mut texts: Vec<_> = around.lines().filter_map(|line| line.rsplit(' ').next()).collect();
+    texts.sort_unstable();
+    ensure!(texts == ["line-2", "line-2", "line-3", "line-3", "line-4", "line-4"], "{around}");
+    cluster.down()
+}
+
+#[test]
 fn followed_logs_include_new_tasks_and_restarted_nodes() -> Result<()> {
     let cluster = Cluster::up("followed", 3, 2)?;
     let talk = ["whoami", "client", "http://127.0.0.1:9/", "--interval", "50ms"];

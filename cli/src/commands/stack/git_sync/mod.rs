@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, bail};
 use skep_client::Client;
 use skep_common::Hinted;
 use skep_common::phrases::BUILD_FAILED;
+use skep_common::source::{BUILD_LOG_START, build_log_end};
 use skep_model::source::{GitSyncOrder, GitSyncRefusal};
 use skep_model::stack::{DeployDecision, DeployOptions, DeployRequest};
 use tokio::sync::Notify;
@@ -83,7 +84,7 @@ async fn poll(client: &Client, stack: &str) -> Result<Duration> {
 /// Returns when the managers have the content. They deploy it, and roll it back if it fails.
 async fn deploy(client: &Client, stack: &str, attempt: u64, order: GitSyncOrder) -> Result<()> {
     let GitSyncOrder { commit, variables, settings, .. } = order;
-    line(format!("Reading commit {commit}"))?;
+    line(format!("{BUILD_LOG_START}{commit}"))?;
     let _files = Checkout::unpack(client.stacks().source_files(stack, attempt).await?).await?;
     let converted = commit::read(stack, &settings, &variables).context(InvalidFiles)?;
     // A tag that has moved in its registry is no change of this commit.
@@ -105,7 +106,7 @@ async fn deploy(client: &Client, stack: &str, attempt: u64, order: GitSyncOrder)
         let risks = if answer.risks.is_empty() { &answer.notes } else { &answer.risks };
         bail!(Hinted::new(format!("it puts data at risk: {}", risks.join("; ")), hint));
     }
-    line(format!("Commit {} is revision {}", request.commit, answer.revision))
+    line(build_log_end(&request.commit, answer.revision))
 }
 
 /// Says why a build failed. The builder reports a failed step in Docker's words.

@@ -277,6 +277,7 @@ control! {
     deploy_stack(DeployStackRequest) -> DeployStackResponse;
     remove_stack(GetRequest) -> RemoveStackResponse;
     get_stack(GetRequest) -> StackView;
+    get_stack_settings(GetRequest) -> StackSettings;
     list_stacks(ListStacksRequest) -> ListStacksResponse;
     get_image_name(GetRequest) -> ImageName;
     change_image_names(ChangeImageNamesRequest) -> Empty;

@@ -20,6 +20,10 @@ impl Fake {
         Err(Status::unimplemented(""))
     }
 
+    pub(super) fn get_stack_settings(&self, _: v1::GetRequest) -> Result<v1::StackSettings, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     pub(super) fn change_source(&self, _: v1::SourceChange) -> Result<v1::SourceChangeResponse, Status> {
         Err(Status::unimplemented(""))
     }

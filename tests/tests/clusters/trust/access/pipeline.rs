@@ -45,7 +45,7 @@ impl Pipeline<'_> {
         for (line, expected) in [
             ("stack deploy -c DIR/compose.yaml shop", "revision 1"),
             ("stack deploy -c DIR/compose.yaml shop", "unchanged"),
-            ("stack history shop", "token:ci@n3"),
+            ("stack history shop", "token:ci"),
             ("exec shop_web cat /run/secrets/key", CONTENT[0]),
             ("exec shop_web wc -c /seen", "0 /seen"),
             ("cp shop_web.1:/file DIR/copy", ""),

@@ -16,6 +16,7 @@ const OPENED: [(&str, &str); 6] = [
         "view",
         "GET /_ping /version /info /whoami /grants /quotas /events /conditions /usage /history /nodes /nodes/{id} /routes /routes/ca /services
          /services/{id} /services/{id}/progress /services/{id}/history /services/{id}/runs /stacks /stacks/{name} /tasks
+         /stacks/{name}/settings
          /tasks/{id} /secrets /secrets/{id} /configs /configs/{id} /networks /networks/ /networks/{id} /volumes /volumes/{name}
          /swarm/changes /swarm/volumes /containers/json /containers/{id}/json /containers/{id}/top /containers/{id}/stats
          POST /containers/{id}/wait",
@@ -37,7 +38,7 @@ const OPENED: [(&str, &str); 6] = [
         "deploy",
         "POST /services/create /services/{id}/update /services/{id}/rebalance /stacks/{name}/deploy /stacks/{name}/rollback
          /secrets/create /secrets/{id}/update /configs/create /configs/{id}/update /networks/create /build /session
-         /routes/{name}/renew /services/{id}/restart /auth
+         /routes/{name}/renew /services/{id}/restart /auth /stacks/{name}/settings
          DELETE /services/{id} /stacks/{name} /secrets/{id} /configs/{id} /networks/{id} GET /distribution/{*name}",
     ),
     ("tokens", "GET /tokens /audit POST /tokens DELETE /tokens/{name}"),
