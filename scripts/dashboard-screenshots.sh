@@ -1,5 +1,5 @@
 #!/bin/sh
-# Photographs each screen of the dashboard in a lab: three widths, light and dark, healthy and broken. Copies those of the README.
+# Photographs each screen of the dashboard in a lab: three widths, light and dark, healthy and broken. Copies those of the documentation.
 # shellcheck source=scripts/common.sh
 . "$(dirname "$0")/common.sh"
 
@@ -15,3 +15,8 @@ tar -C "$shell" -c bin | target/skep -H "unix:///run/skep-lab/$lab/n1/skep.sock"
 unshare --net sh -c 'ip link set lo up && exec "$@"' - node web/browser/screenshots.mjs target/skep "$lab" "$out/screenshots"
 cp "$out/screenshots/broken-overview-1024-dark.png" docs/images/dashboard-overview.png
 cp "$out/screenshots/healthy-service-1024-light.png" docs/images/dashboard-service.png
+
+# The forms need a Git server and backups, which the test of daily work has.
+SCREENSHOTS=$(realpath "$out/screenshots") "$cargo" test --workspace --locked --test clusters daily_work_needs_no_terminal
+cp "$out/screenshots/editor-1280.png" docs/images/dashboard-editor.png
+cp "$out/screenshots/stack-1280.png" docs/images/dashboard-stack.png

@@ -48,7 +48,8 @@ impl GitServer {
         Ok(server)
     }
 
-    fn work_tree(&self) -> PathBuf {
+    /// The directory with the files of the repository.
+    pub fn work_tree(&self) -> PathBuf {
         self.root.path().join("shop.git")
     }
 

@@ -1,4 +1,4 @@
-// What all screens share: live updates, the dialogs for actions and search, and times in the reader's zone.
+// What all screens share: live updates, the search, and times in the reader's zone.
 "use strict";
 
 const $ = (selector, root = document) => root.querySelector(selector);
@@ -6,7 +6,7 @@ const $ = (selector, root = document) => root.querySelector(selector);
 const skep = (() => {
   // Metrics and ages change without an event.
   const REFRESH_MS = 10_000;
-  // The nodes have not sent their metrics yet.
+  // The screen waits for metrics, or shows the progress of something.
   const LOADING_MS = 500;
   const PAUSE_MS = 300;
   const RETRY_MS = 2000;
@@ -100,10 +100,10 @@ const skep = (() => {
     if (response.status >= 500) return report("screen", `${$("[role=alert]", next)?.textContent ?? "No response"}.`);
     localiseTimes(next);
     document.title = next.title;
-    // What the user types or has selected stays.
+    // What the user types, has selected or has opened stays.
     const selection = getSelection();
-    const isKept = (node) => node instanceof HTMLInputElement || (node instanceof Text && !selection.isCollapsed && selection.containsNode(node));
-    Idiomorph.morph($("#screen"), $("#screen", next), { callbacks: { beforeNodeMorphed: (node) => !isKept(node) } });
+    const isKept = (node) => node instanceof HTMLInputElement || node instanceof HTMLSelectElement || (node instanceof Text && !selection.isCollapsed && selection.containsNode(node));
+    Idiomorph.morph($("#screen"), $("#screen", next), { callbacks: { beforeNodeMorphed: (node) => !isKept(node), beforeAttributeUpdated: (name) => name !== "open" } });
     report("screen");
   }
 
@@ -126,7 +126,8 @@ const skep = (() => {
   }
 
   localiseTimes(document);
-  if ("live" in $("#screen").dataset) stream(() => "/changes", { open: refresh, lost: refresh, changed: refresh });
+  const refreshMode = $("#screen").dataset.refresh;
+  if (refreshMode !== "never") stream(() => "/changes", { open: refresh, lost: refresh, changed: refreshMode === "live" ? refresh : undefined });
 
   // The markup of an answer, or of the reason why there is none.
   async function fragment(url, options, otherwise) {
@@ -136,46 +137,6 @@ const skep = (() => {
     if (text && response.headers.get("content-type")?.startsWith("text/html")) return [response.ok, ...parse(text).body.childNodes];
     return [false, Object.assign(document.createElement("p"), { className: "note bad", role: "alert", textContent: text || otherwise })];
   }
-
-  const action = $("#action");
-  const quote = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
-
-  function showCommand() {
-    for (const part of action.querySelectorAll("var")) {
-      const { value } = $("form", action).elements[part.dataset.field];
-      part.textContent = value ? quote(value) : part.dataset.field.toUpperCase();
-    }
-  }
-
-  async function ask(url) {
-    const [isOk, ...nodes] = await fragment(url, { signal: AbortSignal.timeout(REQUEST_MS) }, "The connection is lost.");
-    action.replaceChildren(...nodes);
-    if (!isOk) {
-      const form = Object.assign(document.createElement("form"), { method: "dialog" });
-      form.append(...nodes, Object.assign(document.createElement("button"), { textContent: "Close" }));
-      action.replaceChildren(form);
-    }
-    showCommand();
-    action.showModal();
-  }
-
-  action.addEventListener("input", showCommand);
-  action.addEventListener("submit", async (event) => {
-    const form = event.target;
-    if (!form.dataset.post) return;
-    event.preventDefault();
-    const url = new URL(form.dataset.post, location);
-    for (const [name, value] of new FormData(form)) url.searchParams.set(name, value);
-    const [submit, close] = [$(".primary", form), $("[data-close]", form)];
-    submit.disabled = true;
-    close.textContent = "Close";
-    const [isOk, ...nodes] = await fragment(url, { method: "POST" }, "The connection is lost. The change may have been made.");
-    $(".outcome", form).replaceChildren(...nodes);
-    submit.disabled = false;
-    if (isOk) for (const done of [submit, $(".fields", form)]) done.remove();
-    close.focus();
-    refresh();
-  });
 
   const search = $("#search");
   let searching;
@@ -227,7 +188,6 @@ const skep = (() => {
   document.addEventListener("click", (event) => {
     const target = event.target.closest("button, a") ?? event.target;
     if (target.id === "find") openSearch();
-    else if (target.dataset.action) ask(target.dataset.action);
     else if (target.matches("[data-close], #search, #search a")) target.closest("dialog").close();
     else if ("inPlace" in target.dataset) {
       event.preventDefault();
@@ -251,5 +211,5 @@ const skep = (() => {
     Object.assign(pointer.style, { top: `${box.top}px`, left: `${event.clientX}px` });
   });
 
-  return { clock, load, stream };
+  return { clock, fragment, load, localiseTimes, stream, refresh: () => refreshMode !== "never" && refresh() };
 })();

@@ -20,15 +20,27 @@
     return parameters;
   }
 
-  function row({ time, task, text, stderr }) {
-    const message = element("span", { textContent: text });
+  // The pieces of a line with their colours. `start` and `end` are the places of the match in the whole line.
+  function pieces(spans, start, end) {
+    let offset = 0;
+    return spans.map(([className, text]) => {
+      const [from, to] = [start, end].map((place) => Math.max(0, place - offset));
+      const [piece, match] = [element("span", { className }), text.slice(from, to)];
+      piece.append(text.slice(0, from), match && element("mark", { textContent: match }), text.slice(to));
+      offset += text.length;
+      return piece;
+    });
+  }
+
+  function row({ time, task, text, spans, stderr }) {
     const wanted = form.elements.text.value.toLowerCase();
     const at = wanted ? text.toLowerCase().indexOf(wanted) : -1;
-    if (at >= 0) {
-      const end = at + wanted.length;
-      message.replaceChildren(text.slice(0, at), element("mark", { textContent: text.slice(at, end) }), text.slice(end));
-    }
-    const line = element("div", { className: stderr ? "stderr" : "" });
+    const message = element("span");
+    if (spans || at >= 0) message.append(...pieces(spans ?? [["", text]], at, at < 0 ? at : at + wanted.length));
+    else message.textContent = text;
+    const line = element("div");
+    line.classList.toggle("stderr", stderr);
+    line.classList.toggle("context", wanted !== "" && at < 0 && form.elements.context.value !== "0");
     const when = skep.clock(new Date(time), { second: "2-digit", fractionalSecondDigits: 3 });
     line.append(element("time", { dateTime: time, textContent: when }), element("b", { textContent: task, title: task }), message);
     return line;

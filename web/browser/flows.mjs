@@ -2,41 +2,11 @@
 // The test `monitoring::dashboard` runs it.
 import assert from "node:assert/strict";
 import { request } from "node:http";
-import axe from "axe-core";
-import { deploy, lab, launch, serve, skep, visit } from "./harness.mjs";
-
-const HOSTILE = `<img src=x onerror="window.hacked=1"><script>window.hacked=1</script>`;
-const errors = [];
-
-async function step(name, work) {
-  const start = Date.now();
-  await work();
-  assert.deepEqual(errors, [], `errors in the console during: ${name}`);
-  console.log(`${name}: ${Date.now() - start} ms`);
-}
-
-async function open(url, options) {
-  const page = await visit(browser, url, options);
-  page.on("pageerror", (error) => errors.push(String(error)));
-  page.on("console", (message) => message.type() === "error" && errors.push(message.text()));
-  return page;
-}
-
-const see = (page, text, within = "body") => page.locator(within).getByText(text).first().waitFor();
-const press = (page, name, within = "main") => page.locator(within).getByRole("button", { name, exact: true }).first().click();
-
-/** The screen passes axe-core, fits its window, and has run no markup of a container or a label. */
-async function inspect(page) {
-  await page.evaluate(axe.source);
-  const { violations } = await page.evaluate(() => window.axe.run({ resultTypes: ["violations"] }));
-  assert.deepEqual(violations.map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`), [], page.url());
-  const state = () => ({ hacked: window.hacked, images: document.images.length, tooWide: document.documentElement.scrollWidth > innerWidth });
-  assert.deepEqual(await page.evaluate(state), { hacked: undefined, images: 0, tooWide: false }, page.url());
-}
+import { deploy, lab, serve, skep } from "./harness.mjs";
+import { HOSTILE, browser, expectRefusals, inspect, inspectAll, open, press, see, step } from "./steps.mjs";
 
 const status = (url, options) => new Promise((done, fail) => request(url, options, (answer) => done(answer.resume().statusCode)).on("error", fail).end());
 
-const browser = await launch();
 const { url, server } = await serve();
 const { origin } = new URL(url);
 const page = await open(url);
@@ -72,8 +42,11 @@ await step("a rollback shows its plan, and happens", async () => {
   await page.keyboard.press("Enter");
   await page.waitForURL("/stacks/shop");
   await deploy("2.5.0", "--note", HOSTILE);
-  await see(page, "RELEASE=2.5.0", "#revision-2");
-  await see(page, HOSTILE, "#revision-2");
+  await page.locator("#revision-2").getByRole("link", { name: HOSTILE }).click();
+  await see(page, "RELEASE=2.5.0", "#section-Changes");
+  await inspect(page);
+  await page.getByRole("link", { name: "Go to the stack" }).click();
+  await page.locator(".diagram").waitFor();
   assert.equal(await page.locator(".diagram .arrow").count(), 8);
   await press(page, "Roll back");
   await see(page, "The stack rolls back to revision 1", "#action");
@@ -83,29 +56,35 @@ await step("a rollback shows its plan, and happens", async () => {
   await skep("service update --detach --env-add HOTFIX=1 shop_web");
   await press(page, "Roll back", "#action");
   await see(page, /has changed since/, "#action [role=alert]");
-  // The browser reports the refused request.
-  errors.splice(0, Infinity, ...errors.filter((error) => !/status of 4/.test(error)));
+  expectRefusals();
   await page.keyboard.press("Escape");
   await press(page, "Roll back");
   await see(page, "HOTFIX", "#action del");
   await press(page, "Roll back", "#action");
-  await page.locator("#revision-3 .badge.good").waitFor();
+  await page.waitForURL("/stacks/shop/revisions/3");
+  await page.locator(".title .badge.good").waitFor();
   assert.match(await skep("service inspect shop_web --format {{.Spec.TaskTemplate.ContainerSpec.Env}}"), /RELEASE=2\.4\.0/);
 });
 
 await step("logs are searched across a restart, and stay text", async () => {
-  const script = `echo '${HOSTILE}'; printf '\\033[2Jneedle %s\\n' "$HOSTNAME"; echo hay; exec sleep 9999`;
+  const script = `echo '${HOSTILE}'; printf '\\033[2Jneedle %s\\n' "$HOSTNAME"; printf '\\033[31mhay\\033[0m\\n'; exec sleep 9999`;
   await skep("service create --name tools --stop-grace-period 0s --constraint node.hostname==n2 --detach busybox sh -c", script);
   await page.goto("/logs?of=service/tools");
   await see(page, HOSTILE, "#lines");
+  await see(page, "hay", "#lines .in-red");
   await page.getByRole("searchbox", { name: "Search the lines" }).fill("NEEDLE");
+  await see(page, /^1 line\./, "#count");
+  await page.getByLabel("Lines around each match").selectOption("3");
+  await see(page, "hay", "#lines .context");
+  await inspectAll(page, "logs");
+  await page.getByLabel("Lines around each match").selectOption("0");
   await see(page, /^1 line\./, "#count");
   await skep("service update --force --detach tools");
   await see(page, /^2 lines\./, "#count");
-  await see(page, "\ufffd[2Jneedle", "#lines");
+  await see(page, /^needle \w+$/, "#lines");
   await inspect(page);
   const [download] = await Promise.all([page.waitForEvent("download"), page.locator("#download").click()]);
-  assert.match((await (await download.createReadStream()).toArray()).join(""), /^(\S+ tools\.1 \S+needle \w+\n){2}tools: the log begins at .*\n$/);
+  assert.match((await (await download.createReadStream()).toArray()).join(""), /^(\S+ tools\.1 \S*needle \w+\n){2}tools: the log begins at .*\n$/);
 });
 
 await step("a log with 2,000 lines a second pauses for its reader", async () => {
@@ -152,7 +131,7 @@ await step("a label stays text, and a drain has a preview", async () => {
   await inspect(page);
 });
 
-await step("the role view is refused under a host name, and a revoked token is logged out", async () => {
+await step("the role view sees no values under a host name, and a revoked token is logged out", async () => {
   const token = (await skep("token create reader --role view")).match(/\S{40,}/)[0];
   await skep("ui --publish page.test");
   const reader = await open("https://page.test/services/shop_web", { ignoreHTTPSErrors: true });
@@ -169,19 +148,15 @@ await step("the role view is refused under a host name, and a revoked token is l
   await reader.goto("/logs?of=stack/shop");
   await see(reader, /logs/, "#gaps");
   await reader.goto("/services/shop_web");
-  await press(reader, "Scale");
-  await reader.getByLabel("Replicas").fill("0");
-  await press(reader, "Scale", "#action");
-  await see(reader, /deploy/, "#action [role=alert]");
-  assert.equal(await skep("service inspect shop_web --format {{.Spec.Mode.Replicated.Replicas}}"), "3");
   await skep("token rm reader");
   await reader.waitForURL(/login/);
   await reader.close();
-  // The browser reports each refused request.
-  errors.splice(0, Infinity, ...errors.filter((error) => !/40[13]|MIME type/.test(error)));
+  expectRefusals();
 });
 
 await step("a killed node is seen without reloading", async () => {
+  await page.goto("/network");
+  await see(page, "6 direct", ".summary");
   await page.goto("/");
   await lab("kill", "n3");
   await see(page, /n3 is (down|disconnected)/, "#conditions");
@@ -190,16 +165,15 @@ await step("a killed node is seen without reloading", async () => {
   await see(page, "away: n3", "#absent");
   await page.goto("/nodes");
   await see(page, /metrics are incomplete: .*n3/);
+  await page.goto("/network");
+  await see(page, "4 broken", ".summary");
+  assert.deepEqual(await page.locator(".map line").evaluateAll((lines) => lines.map((line) => line.classList[0])), ["good", "bad", "bad"]);
 });
 
-await step("each screen is accessible, on a desktop by day and on a telephone at night", async () => {
-  for (const path of ["/", "/services", "/stacks/shop", "/services/shop_web", "/nodes", "/traffic", "/data", "/activity?object=tools"]) {
+await step("each screen is accessible, on a desktop by day and on a phone at night", async () => {
+  for (const path of ["/", "/services", "/stacks/shop", "/services/shop_web", "/nodes", "/network", "/traffic", "/data", "/activity?object=tools"]) {
     await page.goto(path);
-    for (const [width, colorScheme] of [[1280, "light"], [390, "dark"]]) {
-      await page.setViewportSize({ width, height: 800 });
-      await page.emulateMedia({ colorScheme });
-      await inspect(page);
-    }
+    await inspectAll(page, `broken${path.replaceAll(/\W/g, "-")}`);
   }
 });
 

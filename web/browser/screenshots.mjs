@@ -5,6 +5,10 @@ import { deploy, lab, launch, serve, skep, visit } from "./harness.mjs";
 const SCREENS = {
   overview: "/",
   stack: "/stacks/shop",
+  settings: "/stacks/shop/settings",
+  revision: "/stacks/shop/revisions/2",
+  deploy: "/deploy",
+  network: "/network",
   services: "/services",
   service: "/services/shop_web",
   logs: "/logs?of=stack/shop",

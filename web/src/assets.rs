@@ -16,10 +16,11 @@ const STYLE: &str = "text/css";
 const SCRIPT: &str = "text/javascript";
 
 /// Name, media type and content.
-const FILES: [(&str, &str, &str); 10] = [
+const FILES: [(&str, &str, &str); 11] = [
     ("tokens.css", STYLE, include_str!("../assets/tokens.css")),
     ("dashboard.css", STYLE, include_str!("../assets/dashboard.css")),
     ("dashboard.js", SCRIPT, include_str!("../assets/dashboard.js")),
+    ("forms.js", SCRIPT, include_str!("../assets/forms.js")),
     ("logs.js", SCRIPT, include_str!("../assets/logs.js")),
     ("shell.js", SCRIPT, include_str!("../assets/shell.js")),
     ("icon.svg", "image/svg+xml", include_str!("../assets/icon.svg")),

@@ -1,6 +1,9 @@
 //! What handlers get from a request.
 
-use axum::extract::FromRequestParts;
+use std::collections::BTreeMap;
+
+use axum::extract::{FromRequest, FromRequestParts, Request};
+use bytes::Bytes;
 use http::request::Parts;
 use serde::de::DeserializeOwned;
 use skep_model::access::CallerIdentity;
@@ -19,6 +22,24 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
     }
 }
 
+/// The parameters of the address together with the fields of a form, which take their place. The fields are in the
+/// body, because proxies log addresses.
+pub(crate) struct Fields<T>(pub(crate) T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Fields<T> {
+    type Rejection = Error;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self> {
+        let query = request.uri().query().unwrap_or_default().to_owned();
+        let body = Bytes::from_request(request, state).await;
+        let body = body.map_err(|_| Error::Refused("the form is too large, or was not sent completely".to_owned()))?;
+        let all: BTreeMap<_, _> =
+            form_urlencoded::parse(query.as_bytes()).chain(form_urlencoded::parse(&body)).collect();
+        let merged = form_urlencoded::Serializer::new(String::new()).extend_pairs(all).finish();
+        serde_urlencoded::from_str(&merged).map(Self).map_err(Error::Address)
+    }
+}
+
 /// Who looks at a screen. `None`: the manager has not said it.
 #[derive(Clone, Debug)]
 pub(crate) struct Viewer(pub(crate) Option<CallerIdentity>);
@@ -27,10 +48,11 @@ impl Viewer {
     /// Leaves out a request that would be refused. The audit log stores each refusal, and a screen would add one every
     /// ten seconds.
     pub(crate) async fn ask<T>(&self, need: Need, request: impl Future<Output = Result<T>>) -> Result<T> {
-        if self.0.as_ref().is_none_or(|caller| need.is_met(&caller.rights)) {
-            request.await
-        } else {
-            Err(Error::Lacks(need))
-        }
+        self.require(need)?;
+        request.await
+    }
+
+    pub(crate) fn require(&self, need: Need) -> Result<()> {
+        if self.0.as_ref().is_none_or(|caller| need.is_met(&caller.rights)) { Ok(()) } else { Err(Error::Lacks(need)) }
     }
 }

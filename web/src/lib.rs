@@ -8,19 +8,26 @@
 //!    part that fails or is slow is replaced by its error.
 //! 3. The tab holds one stream (`web/src/live.rs`). After an event it fetches the same address again, and merges the
 //!    result into its document (`web/assets/dashboard.js`). The server keeps no state for a tab.
-//! 4. A button names an `Action` (`web/src/actions/mod.rs`). `GET` returns its preview and its command, and `POST`
-//!    sends it.
+//! 4. A button names an `Action` (`web/src/actions/mod.rs`). `GET` returns its dialog, and `POST` sends it. The forms
+//!    for deployments work in the same way (`web/src/deploy/`).
+//! 5. If the plan depends on the fields, the first `POST` only returns it, with a fingerprint. The second one has that
+//!    fingerprint, and is carried out if the plan is still the same (`web/src/form.rs`).
+//! 6. The managers carry out most actions. For the others, the dashboard holds the request, so that a tab can be closed
+//!    (`web/src/operations.rs`).
 #![forbid(unsafe_code)]
 
 mod actions;
 mod assets;
+mod deploy;
 mod error;
 mod extract;
+mod form;
 mod live;
 mod login;
 mod logs;
 mod metrics;
 mod need;
+mod operations;
 mod queries;
 mod screens;
 mod terminal;
@@ -29,12 +36,13 @@ mod view;
 use std::io;
 use std::sync::Arc;
 
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Extension, Router, middleware};
 use skep_client::Client;
 use tokio::net::TcpListener;
 
 use crate::metrics::MetricsSource;
+use crate::operations::Operations;
 
 /// How a browser logs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,8 +59,9 @@ pub enum Mode {
 /// In local mode, the listener is not on loopback.
 pub async fn serve(listener: TcpListener, client: Client, mode: Mode, announce: impl FnOnce(&str)) -> io::Result<()> {
     let metrics = MetricsSource { client: client.clone(), caller: None, cache: Arc::default() };
+    let operations = Operations::default();
     let guarded = match mode {
-        Mode::Hosted => routes(mode).layer(middleware::from_fn_with_state(metrics, login::hosted::guard)),
+        Mode::Hosted => routes(mode).layer(middleware::from_fn_with_state((metrics, operations), login::hosted::guard)),
         Mode::Local => {
             let address = listener.local_addr()?;
             if !address.ip().is_loopback() {
@@ -61,7 +70,7 @@ pub async fn serve(listener: TcpListener, client: Client, mode: Mode, announce: 
             let (login, url) = login::local::Login::new(address);
             announce(&url);
             let guard = middleware::from_fn_with_state(Arc::new(login), login::local::guard);
-            routes(mode).layer(Extension(client)).layer(Extension(metrics)).layer(guard)
+            routes(mode).layer(Extension(client)).layer(Extension(metrics)).layer(Extension(operations)).layer(guard)
         }
     };
     let router = guarded.route("/assets/{name}", get(assets::file)).layer(middleware::from_fn(assets::finish));
@@ -74,6 +83,13 @@ fn routes(mode: Mode) -> Router {
         .route("/services", get(screens::services::show))
         .route("/services/{name}", get(screens::service::show))
         .route("/stacks/{name}", get(screens::stack::show))
+        .route("/stacks/{name}/settings", get(screens::settings::show))
+        .route("/stacks/{name}/revisions/{number}", get(screens::revision::show))
+        .route("/deploy", get(screens::deploy::compose))
+        .route("/deploy/git", get(screens::deploy::git))
+        .route("/network", get(screens::network::show))
+        .route("/tokens", get(screens::tokens::show))
+        .route("/operations/{id}", get(screens::operation::show))
         .route("/nodes", get(screens::nodes::show))
         .route("/nodes/{name}", get(screens::node::show))
         .route("/traffic", get(screens::traffic::show))
@@ -86,6 +102,8 @@ fn routes(mode: Mode) -> Router {
     screens
         .route("/search", get(screens::search::results))
         .route("/action", get(actions::ask).post(actions::perform))
+        .route("/action/compose", post(deploy::compose::submit))
+        .route("/action/git", post(deploy::git::submit))
         .route("/changes", get(live::changes))
         .route("/logs/lines", get(logs::follow))
         .route("/logs/download", get(logs::download))

@@ -22,6 +22,7 @@ use crate::error::{Error, Result, optional, required};
 use crate::extract::Query;
 use crate::live::{message, until_lost};
 use crate::queries::services_of_stack;
+use crate::view::ansi;
 use crate::view::health::is_away;
 use crate::view::link::task_name;
 use crate::view::parts::sentence;
@@ -45,6 +46,8 @@ pub(crate) struct Selection {
     pub(crate) of: String,
     /// A part of the line, in any case.
     pub(crate) text: String,
+    /// The lines of its task that are shown before and after each match.
+    pub(crate) context: u32,
     pub(crate) range: Range,
     /// The end of the range in Unix seconds. Without it, new lines follow.
     #[serde_as(as = "NoneAsEmptyString")]
@@ -58,16 +61,15 @@ enum Item {
         time: String,
         task: String,
         text: String,
+        /// The pieces of a text with colours, each with its classes.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        spans: Option<Vec<(String, String)>>,
         stderr: bool,
     },
     /// Why lines are missing.
-    Gap {
-        gap: String,
-    },
+    Gap { gap: String },
     /// Where the log begins, or which node it lacks.
-    Note {
-        note: String,
-    },
+    Note { note: String },
 }
 
 pub(crate) async fn follow(
@@ -133,7 +135,8 @@ async fn open(client: &Client, selection: &Selection, options: LogOptions) -> Re
     let since = Some(end.saturating_sub(selection.range.seconds().into()).to_string());
     let until = selection.until.map(|until| until.to_string());
     let grep = (!selection.text.is_empty()).then(|| format!("(?i){}", regex_syntax::escape(&selection.text)));
-    let options = LogOptions { timestamps: true, details: true, history: true, since, until, grep, ..options };
+    let context = Some(selection.context);
+    let options = LogOptions { timestamps: true, details: true, history: true, since, until, grep, context, ..options };
     let mut streams = Vec::new();
     for service in services(client, &selection.of).await? {
         streams.push(of_service(client, &service, &options).await?);
@@ -144,8 +147,7 @@ async fn open(client: &Client, selection: &Selection, options: LogOptions) -> Re
 async fn of_service(client: &Client, service: &Service, options: &LogOptions) -> Result<BoxStream<'static, Item>> {
     let mut decoder = LineDecoder::new(true, false);
     let entries = client.services().logs(service, options).await?.map_ok(move |Frame { output, bytes }| {
-        let note =
-            || LogEntry { time: String::new(), task: String::new(), text: String::from_utf8_lossy(&bytes).into() };
+        let note = || LogEntry { text: String::from_utf8_lossy(&bytes).into(), ..LogEntry::default() };
         let entries = if output == Output::Note { vec![note()] } else { decoder.decode(&bytes) };
         stream::iter(entries.into_iter().map(move |entry| Ok((output, entry))))
     });
@@ -153,8 +155,9 @@ async fn of_service(client: &Client, service: &Service, options: &LogOptions) ->
     let items = stream::unfold((entries.try_flatten().boxed(), names), async |(mut entries, mut names)| {
         let item = match entries.next().await? {
             Ok((Output::Note, LogEntry { text, .. })) => Item::Note { note: format!("{}: {text}.", names.service) },
-            Ok((output, LogEntry { time, task, text })) => {
-                Item::Line { time, task: names.of(task).await, text, stderr: output == Output::Stderr }
+            Ok((output, LogEntry { time, task, text, coloured })) => {
+                let spans = coloured.as_deref().map(ansi::spans);
+                Item::Line { time, task: names.of(task).await, text, spans, stderr: output == Output::Stderr }
             }
             Err(error) => Item::Gap { gap: format!("{}: {}", names.service, Error::Api(error).text()) },
         };

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, required};
-use crate::view::parts::{clock, empty};
+use crate::view::parts::{clock, empty, refresh_soon};
 
 /// How long a screen waits for new metrics. A small swarm answers in this time.
 const MAX_WAIT: Duration = Duration::from_millis(50);
@@ -52,7 +52,7 @@ impl Metrics {
     /// Says why metrics are missing or old. Each screen with metrics needs it.
     pub(crate) fn remarks(&self) -> Markup {
         html! {
-            @if self.is_loading { span data-loading hidden {} }
+            @if self.is_loading { (refresh_soon()) }
             @if let Some(answer) = &self.answer { @match &answer.history {
                 Err(error) => p.faint.more { "Metrics are not shown: " (error.text()) },
                 Ok(history) => {

@@ -1,10 +1,15 @@
 //! All changes of the swarm. `GET /action` asks the user, and `POST /action` sends the request. The API decides whether
 //! the caller may make a change.
 
+pub(crate) mod backups;
+mod command;
+pub(crate) mod files;
 mod question;
 mod request;
-
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+mod schedule;
+pub(crate) mod settings;
+mod stacks;
+pub(crate) mod tokens;
 
 use axum::Extension;
 use maud::{Markup, html};
@@ -12,21 +17,22 @@ use serde::{Deserialize, Serialize};
 use serde_with::{DisplayFromStr, serde_as};
 use skep_client::Client;
 use skep_model::service::Revision;
-use skep_model::stack::{DeployAnswer, DeployOptions, RollbackRequest};
-use skep_model::volume::SwarmVolume;
 
-use crate::error::{Result, required};
-use crate::extract::Query;
+use crate::error::{REMOTE_TIMEOUT, Result, within};
+use crate::extract::{Fields, Query};
+use crate::form::fingerprint;
+use crate::need::Need;
+use crate::operations::Operations;
 
-/// The query of both requests. The dialog's fields add what a button leaves open.
+/// The query of both requests. The dialog's fields add what a button leaves open. Some are secret, so there is no
+/// `Debug`.
 #[serde_as]
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "kebab-case")]
 pub(crate) enum Action {
     Scale {
         service: String,
-        #[serde_as(as = "Option<DisplayFromStr>")]
-        replicas: Option<u32>,
+        replicas: Option<String>,
     },
     Restart {
         service: String,
@@ -36,16 +42,14 @@ pub(crate) enum Action {
         #[serde_as(as = "Option<DisplayFromStr>")]
         to: Option<u64>,
         /// The [`fingerprint`] of the newest revision when the user saw the differences.
-        #[serde_as(as = "Option<DisplayFromStr>")]
-        seen: Option<u64>,
+        seen: Option<String>,
     },
     RollBackStack {
         stack: String,
         #[serde_as(as = "Option<DisplayFromStr>")]
         to: Option<u64>,
         /// The [`fingerprint`] of the plan that the user saw.
-        #[serde_as(as = "Option<DisplayFromStr>")]
-        seen: Option<u64>,
+        seen: Option<String>,
     },
     Drain {
         node: String,
@@ -64,18 +68,60 @@ pub(crate) enum Action {
         node: String,
         key: String,
     },
+    RunJob {
+        service: String,
+    },
+    RunCommand {
+        service: String,
+        command: Option<String>,
+    },
+    StopOperation {
+        id: String,
+    },
+    Variable(settings::VariableForm),
+    StackFile(settings::StackFileForm),
+    Pause {
+        stack: String,
+    },
+    /// Also tries the newest commit again.
+    Resume {
+        stack: String,
+        /// The commit that the dialog has named.
+        seen: Option<String>,
+    },
+    RemoveStack {
+        stack: String,
+        /// The name once more.
+        confirmation: Option<String>,
+    },
+    File(files::FileForm),
+    RemoveFile {
+        kind: files::FileKind,
+        name: String,
+        /// The name once more.
+        confirmation: Option<String>,
+    },
+    CreateToken(tokens::TokenForm),
+    RevokeToken {
+        name: String,
+    },
+    ScheduleBackups(schedule::ScheduleForm),
     BackUp {
         volume: String,
         node: String,
-        /// Absent: the volume's plan has the target.
-        target: Option<String>,
-        env_file: Option<String>,
     },
+    Restore(backups::RestoreForm),
     Recover {
         volume: String,
         /// The node and the fingerprint of the plan that the user saw.
         node: Option<String>,
         seen: Option<String>,
+    },
+    RemoveVolume {
+        volume: String,
+        node: String,
+        /// The name once more.
+        confirmation: Option<String>,
     },
     Move {
         volume: String,
@@ -84,64 +130,66 @@ pub(crate) enum Action {
 }
 
 impl Action {
-    pub(crate) fn back_up(volume: &SwarmVolume) -> Self {
-        let target = (!volume.has_backup_plan).then(String::new);
-        Self::BackUp { volume: volume.name.clone(), node: volume.node_id.clone(), target, env_file: None }
-    }
-
     pub(crate) fn button(&self, text: &str) -> Markup {
-        html! { button type="button" data-action=(self.url()) { (text) } }
+        html! { button type="button" data-action=(self.url()) data-needs=[self.need().map(Need::word)] { (text) } }
     }
 
     pub(crate) fn small_button(&self, text: &str) -> Markup {
-        html! { button.small type="button" data-action=(self.url()) { (text) } }
+        html! { button.small type="button" data-action=(self.url()) data-needs=[self.need().map(Need::word)] { (text) } }
     }
 
     fn url(&self) -> String {
         format!("/action?{}", serde_urlencoded::to_string(self).unwrap_or_default())
     }
+
+    /// Callers who lack this do not see the button.
+    fn need(&self) -> Option<Need> {
+        Some(match self {
+            Self::StopOperation { .. } => return None,
+            Self::RunCommand { .. } => Need::Exec,
+            Self::CreateToken(_) | Self::RevokeToken { .. } => Need::Admin,
+            Self::Scale { .. }
+            | Self::Restart { .. }
+            | Self::RunJob { .. }
+            | Self::RollBackService { .. }
+            | Self::RollBackStack { .. }
+            | Self::RemoveStack { .. }
+            | Self::Variable(_)
+            | Self::StackFile(_) => Need::Deploy,
+            Self::Drain { .. }
+            | Self::Activate { .. }
+            | Self::AddLabel { .. }
+            | Self::RemoveLabel { .. }
+            | Self::Pause { .. }
+            | Self::Resume { .. }
+            | Self::File(_)
+            | Self::RemoveFile { .. }
+            | Self::ScheduleBackups(_)
+            | Self::BackUp { .. }
+            | Self::Restore(_)
+            | Self::Recover { .. }
+            | Self::RemoveVolume { .. }
+            | Self::Move { .. } => Need::SwarmAdmin,
+        })
+    }
 }
 
-/// Changes with the content of a dialog, so that a confirmation applies only to what was shown.
-fn fingerprint(shown: &impl Serialize) -> u64 {
-    // A `Value` has its members sorted.
-    let text = serde_json::to_value(shown).unwrap_or_default().to_string();
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(text)
-}
-
-fn revision_fingerprint(history: &[Revision]) -> u64 {
+fn revision_fingerprint(history: &[Revision]) -> String {
     fingerprint(&history.first().map(|newest| (newest.revision, &newest.at)))
 }
 
-fn plan_fingerprint(plan: &DeployAnswer) -> u64 {
-    fingerprint(&(plan.revision, &plan.changes))
+pub(crate) async fn ask(
+    Extension(client): Extension<Client>,
+    Extension(operations): Extension<Operations>,
+    Query(action): Query<Action>,
+) -> Result<Markup> {
+    Ok(within(REMOTE_TIMEOUT, question::of(&client, &operations, &action)).await?.dialog(&action.url()))
 }
 
-async fn plan_rollback(client: &Client, stack: &str, to: Option<u64>) -> Result<DeployAnswer> {
-    let options = DeployOptions { dry_run: true, ..DeployOptions::default() };
-    Ok(client.stacks().rollback(stack, &RollbackRequest { to, confirmed: false, options }).await?)
-}
-
-pub(crate) async fn ask(Extension(client): Extension<Client>, Query(action): Query<Action>) -> Result<Markup> {
-    let question = match action {
-        // A repository may be slow, and the answer shows each second that the manager still works.
-        Action::Recover { .. } => Box::pin(question::of(&client, &action)).await?,
-        _ => required(question::of(&client, &action)).await?,
-    };
-    Ok(html! {
-        form data-post=(action.url()) {
-            h2 { (question.title) }
-            div.fields { (question.body) }
-            div.equivalent { span.faint { "The same in a terminal" } code.command { (question.command) } }
-            div.outcome aria-live="polite" {}
-            footer {
-                button type="button" data-close { "Cancel" }
-                button.primary { (question.verb) }
-            }
-        }
-    })
-}
-
-pub(crate) async fn perform(Extension(client): Extension<Client>, Query(action): Query<Action>) -> Result<Markup> {
-    Box::pin(request::send(&client, action)).await
+pub(crate) async fn perform(
+    Extension(client): Extension<Client>,
+    Extension(operations): Extension<Operations>,
+    Fields(action): Fields<Action>,
+) -> Result<Markup> {
+    Box::pin(request::send(&client, &operations, action)).await
 }

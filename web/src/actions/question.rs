@@ -1,34 +1,25 @@
 //! The dialog of each action: what will happen, its fields, and the command that does the same.
 
-use maud::{Markup, html};
+use maud::html;
 use skep_client::Client;
 use skep_client::nodes::NodeExt as _;
-use skep_client::revisions::{self, ChangedValues};
+use skep_client::revisions;
 use skep_client::services::{Mode, ServiceSpecExt as _};
 use skep_model::docker::{
     NodeSpecAvailabilityEnum as Availability, NodeState, ServiceUpdateStatusStateEnum as UpdateState,
 };
-use skep_model::recovery::RecoveryRequest;
 use skep_model::volume::VolumeState;
 
-use super::{Action, plan_fingerprint, plan_rollback, revision_fingerprint};
+use super::{Action, backups, command, files, revision_fingerprint, schedule, settings, stacks, tokens};
 use crate::error::{Error, Result};
+use crate::form::{FormField, Question, hidden, word};
+use crate::operations::Operations;
 use crate::queries::ALL;
 use crate::view::changes;
 use crate::view::link::node_name;
-use crate::view::parts::{Tone, ago, note};
+use crate::view::parts::{Tone, note};
 
-const ENV_FILE: &str = "/etc/skep/backup.env";
-
-pub(super) struct Question {
-    pub(super) title: String,
-    pub(super) body: Markup,
-    /// A `var` element shows the value of the field that it names.
-    pub(super) command: Markup,
-    pub(super) verb: &'static str,
-}
-
-pub(super) async fn of(client: &Client, action: &Action) -> Result<Question> {
+pub(super) async fn of(client: &Client, operations: &Operations, action: &Action) -> Result<Question> {
     let host = async |node: &str| Ok::<_, Error>(node_name(&client.nodes().get(node).await?).to_owned());
     Ok(match action {
         Action::Scale { service, .. } => scale(client, service).await?,
@@ -39,7 +30,29 @@ pub(super) async fn of(client: &Client, action: &Action) -> Result<Question> {
             verb: "Restart",
         },
         Action::RollBackService { service, to, .. } => roll_back_service(client, service, *to).await?,
-        Action::RollBackStack { stack, to, .. } => roll_back_stack(client, stack, *to).await?,
+        Action::RollBackStack { stack, to, .. } => stacks::ask_roll_back(client, stack, *to).await?,
+        Action::Pause { stack } => stacks::ask_pause(stack),
+        Action::Resume { stack, .. } => stacks::ask_resume(client, stack).await?,
+        Action::RemoveStack { stack, .. } => stacks::ask_remove(client, stack).await?,
+        Action::Variable(form) => settings::ask_variable(client, form).await?,
+        Action::StackFile(form) => settings::ask_file(client, form).await?,
+        Action::File(form) => files::ask(client, form).await?,
+        Action::RemoveFile { kind, name, .. } => files::ask_remove(*kind, name),
+        Action::CreateToken(_) => tokens::ask_create(),
+        Action::RevokeToken { name } => tokens::ask_revoke(name),
+        Action::RunCommand { service, .. } => command::ask(service),
+        Action::RunJob { service } => Question {
+            title: format!("Run {service} now"),
+            body: html! { p { "The job starts a new run." } },
+            command: html! { "skep service update --force " (word(service)) },
+            verb: "Run",
+        },
+        Action::StopOperation { id } => Question {
+            title: format!("Stop: {}", operations.get(id)?.title),
+            body: html! { p { "This is the same as Ctrl-C in a terminal." } },
+            command: html! {},
+            verb: "Stop",
+        },
         Action::Drain { node, .. } => drain(client, node).await?,
         Action::Activate { node } => {
             let node = host(node).await?;
@@ -49,7 +62,7 @@ pub(super) async fn of(client: &Client, action: &Action) -> Result<Question> {
         }
         Action::AddLabel { node, .. } => {
             let node = host(node).await?;
-            let body = html! { label { "Label" input name="label" required placeholder="zone=east" autofocus; } };
+            let body = FormField::new("label", "Label").example("zone=east").required().input("text");
             let command = html! { "skep node update --label-add " var data-field="label" {} " " (word(&node)) };
             Question { title: format!("Add a label to {node}"), body, command, verb: "Add" }
         }
@@ -59,15 +72,21 @@ pub(super) async fn of(client: &Client, action: &Action) -> Result<Question> {
             let command = html! { "skep node update --label-rm " (word(key)) " " (word(&node)) };
             Question { title: format!("Remove a label from {node}"), body, command, verb: "Remove" }
         }
-        Action::BackUp { volume, node, target, .. } => back_up(volume, &host(node).await?, target.is_none()),
-        Action::Recover { volume, .. } => recover(client, volume).await?,
+        Action::ScheduleBackups(_) => schedule::ask(client).await?,
+        Action::BackUp { volume, node } => backups::ask_back_up(volume, &host(node).await?),
+        Action::Restore(form) => backups::ask_restore(client, form).await?,
+        Action::Recover { volume, .. } => backups::ask_recover(client, volume).await?,
+        Action::RemoveVolume { volume, node, .. } => Question {
+            title: format!("Remove {volume}"),
+            body: html! {
+                (note(Tone::Bad, &format!("its data on node {node} is deleted")))
+                (FormField::new("confirmation", "Name of the volume").required().input("text"))
+            },
+            command: html! { "skep volume rm " (word(&format!("{node}/{volume}"))) },
+            verb: "Remove",
+        },
         Action::Move { volume, .. } => move_volume(client, volume).await?,
     })
-}
-
-/// Quotes a text for a shell.
-fn word(text: &str) -> String {
-    shlex::try_quote(text).unwrap_or_default().into_owned()
 }
 
 async fn scale(client: &Client, service: &str) -> Result<Question> {
@@ -78,7 +97,7 @@ async fn scale(client: &Client, service: &str) -> Result<Question> {
     Ok(Question {
         title: format!("Scale {service}"),
         body: html! {
-            label { "Replicas" input type="number" name="replicas" min="0" required value=(replicas) autofocus; }
+            (FormField::new("replicas", "Replicas").value(&replicas.to_string()).required().input("number"))
             @if let Some(range) = spec.end_autoscaling() { (note(Tone::Warning, &format!("a fixed number ends the autoscaling within {range}"))) }
         },
         command: html! { "skep service scale " (word(service)) "=" var data-field="replicas" {} },
@@ -108,7 +127,7 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
     Ok(Question {
         title: format!("Roll back {name}"),
         body: html! {
-            input type="hidden" name="seen" value=(revision_fingerprint(&history));
+            (hidden("seen", revision_fingerprint(&history)))
             p { "The service rolls back to " @match revision { Some(revision) => { "revision " (revision.name) } None => "an earlier specification" } "." }
             @if let Some(result) = failure {
                 (note(Tone::Bad, &format!("the update to this revision failed: {}", result.message.as_deref().unwrap_or("no reason is known"))))
@@ -120,29 +139,13 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
     })
 }
 
-async fn roll_back_stack(client: &Client, stack: &str, to: Option<u64>) -> Result<Question> {
-    let plan = plan_rollback(client, stack, to).await?;
-    let body = html! {
-        input type="hidden" name="seen" value=(plan_fingerprint(&plan));
-        @if let Some(target) = &plan.restores {
-            p { "The stack rolls back to " strong { "revision " (target.revision) } ", from" (changes::origin(target)) "." }
-            (changes::release(target))
-        }
-        @if plan.changes.is_empty() { p { "The stack already has this content." } }
-        (changes::objects(&plan.changes, |change| ChangedValues { differences: revisions::of_change(change), is_incomplete: false }))
-        @for text in plan.notes.iter().chain(&plan.problems) { (note(Tone::Warning, text)) }
-    };
-    let command = html! { "skep stack rollback " @if let Some(to) = to { "--to " (to) " " } (word(stack)) };
-    Ok(Question { title: format!("Roll back {stack}"), body, command, verb: "Roll back" })
-}
-
 async fn drain(client: &Client, node: &str) -> Result<Question> {
     let node = client.nodes().get(node).await?;
     let outlook = client.nodes().forecast_drain(&node, &[]).await?;
     let (has_moves, does_harm) =
         (!outlook.moves.is_empty(), !outlook.stranded.is_empty() || !outlook.arriving.is_empty());
     let body = html! {
-        input type="hidden" name="move_volumes" value=(has_moves);
+        (hidden("move_volumes", has_moves))
         p { @if outlook.services.is_empty() { "No task has to leave." } @else { "Tasks of these services leave: " (outlook.services.join(", ")) "." } }
         @for needed in &outlook.moves {
             (note(Tone::Busy, &format!("first, {} moves to {}; {} stops for the last changes", needed.volumes.join(" and "), needed.target, needed.tasks.join(" and "))))
@@ -156,39 +159,6 @@ async fn drain(client: &Client, node: &str) -> Result<Question> {
     };
     let verb = if does_harm { "Drain anyway" } else { "Drain" };
     Ok(Question { title: format!("Drain {}", node_name(&node)), body, command, verb })
-}
-
-fn back_up(volume: &str, node: &str, has_plan: bool) -> Question {
-    let body = html! {
-        @if has_plan { p { "The backup goes to the repository of the volume's schedule, or of the swarm." } } @else {
-            label { "Repository: a directory of " (node) ", or s3://BUCKET/PATH" input name="target" required autofocus; }
-            label { "File of " (node) " with RESTIC_PASSWORD" input name="env_file" required value=(ENV_FILE); }
-        }
-        p.faint { "Keep this tab open until the backup has ended." }
-    };
-    let command = html! {
-        "skep backup create --node " (word(node)) " "
-        @if has_plan { (word(volume)) } @else { "--env-file " var data-field="env_file" {} " " (word(volume)) " --repository " var data-field="target" {} }
-    };
-    Question { title: format!("Back up {volume}"), body, command, verb: "Back up" }
-}
-
-async fn recover(client: &Client, volume: &str) -> Result<Question> {
-    let plan = super::request::recover(client, volume, &RecoveryRequest::default()).await?;
-    let body = html! {
-        input type="hidden" name="node" value=(plan.node_id);
-        input type="hidden" name="seen" value=(plan.fingerprint);
-        @for copy in &plan.copies {
-            p {
-                "Volume " strong { (copy.volume) } " continues on node " (plan.node) " with " (copy.source) "."
-                @if let Some(time) = &copy.time { " Its content is from " strong { (ago(time)) } "." }
-            }
-        }
-        (note(Tone::Bad, "all later writes are lost"))
-        @for warning in &plan.warnings { (note(Tone::Warning, warning)) }
-    };
-    let command = html! { "skep volume recover " (word(volume)) };
-    Ok(Question { title: format!("Recover {volume}"), body, command, verb: "Recover" })
 }
 
 async fn move_volume(client: &Client, volume: &str) -> Result<Question> {
@@ -206,7 +176,7 @@ async fn move_volume(client: &Client, volume: &str) -> Result<Question> {
     }
     let body = html! {
         p { "The files are copied while the services run. The services stop for the last changes." }
-        label { "To the node" select name="node" autofocus { @for name in names { option { (name) } } } }
+        label.field { "To the node" select name="node" autofocus { @for name in names { option { (name) } } } }
     };
     let command = html! { "skep volume move " (word(volume)) " " var data-field="node" {} };
     Ok(Question { title: format!("Move {volume}"), body, command, verb: "Move" })

@@ -12,6 +12,7 @@ use skep_common::token::TokenText;
 use super::{cookies, refuse_other_origin};
 use crate::error::{Error, Result, required};
 use crate::metrics::MetricsSource;
+use crate::operations::Operations;
 use crate::view::layout::entrance;
 use crate::view::link::with_query;
 
@@ -21,7 +22,7 @@ const ATTRIBUTES: &str = "Path=/; Secure; HttpOnly; SameSite=Strict";
 const MAX_FORM_BYTES: usize = 1024;
 
 pub(crate) async fn guard(
-    State(MetricsSource { client, cache, .. }): State<MetricsSource>,
+    State((MetricsSource { client, cache, .. }, operations)): State<(MetricsSource, Operations)>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -41,6 +42,7 @@ pub(crate) async fn guard(
         (_, _, Some(token)) => {
             let (caller, client) = (Some(token.digest()), client.with_token(token));
             request.extensions_mut().insert(client.clone());
+            request.extensions_mut().insert(operations.of_caller(caller.clone()));
             request.extensions_mut().insert(MetricsSource { client, caller, cache });
             let response = next.run(request).await;
             // The token has expired, or was revoked.

@@ -1,26 +1,36 @@
 //! `/data`: volumes with their nodes and backups, and secrets and configs with the services that use them.
 
+use std::collections::BTreeMap;
+
 use axum::Extension;
 use maud::{Markup, html};
 use skep_client::Client;
-use skep_client::services::{ContainerSpecExt as _, ServiceSpecExt as _};
 use skep_model::conditions::SubjectKind;
-use skep_model::docker::{Secret, TaskSpecContainerSpec};
+use skep_model::docker::Secret;
 use skep_model::service::Service;
-use skep_model::volume::{SwarmVolume, VolumeState};
+use skep_model::volume::{CopyRole, SwarmVolume, VolumeCopy, VolumeState};
 
+use super::operation;
 use crate::actions::Action;
+use crate::actions::backups::{HOME, RestoreForm};
+use crate::actions::files::{FileForm, FileKind};
 use crate::error::{Result, optional};
-use crate::queries::ALL;
+use crate::operations::Operations;
+use crate::queries::{ALL, STACK_LABEL};
 use crate::view::chart::Unit;
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
-use crate::view::parts::{Badge, Tone, ago, count, empty, more, nothing, part, section, table};
+use crate::view::parts::{Badge, Tone, ago, count, empty, more, nothing, part, section, section_with, table};
 
 const MAX_ROWS: usize = 200;
+/// The nodes that a row lists, for a name that each node has.
+const MAX_NODES: usize = 10;
 
-pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen> {
+pub(crate) async fn show(
+    Extension(client): Extension<Client>,
+    Extension(operations): Extension<Operations>,
+) -> Result<Screen> {
     let (report, services, volumes, secrets, configs) = tokio::join!(
         client.swarm().health(),
         client.services().list(&ALL),
@@ -28,96 +38,141 @@ pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen>
         optional(client.secrets().list(&ALL)),
         optional(client.configs().list(&ALL)),
     );
-    let (report, services, mut volumes) = (report?, services?, volumes?);
-    volumes.retain(|volume| volume.copy_of.is_none());
+    let (report, services, volumes) = (report?, services?, volumes?);
+    let mut by_name: BTreeMap<&str, Vec<&SwarmVolume>> = BTreeMap::new();
+    for volume in volumes.iter().filter(|volume| volume.copy_of.is_none()) {
+        by_name.entry(&volume.name).or_default().push(volume);
+    }
     let health = Health::new(&report);
+    let file_section = |title, kind, all: &Result<Vec<Secret>>| {
+        let create = Action::File(FileForm::of(kind, None)).small_button(&format!("Create a {kind}"));
+        section_with(title, create, part(all, |all| files(kind, all, &services)))
+    };
     let content = html! {
         (health.list(|condition| condition.object.kind == SubjectKind::Volume))
-        (section("Volumes", volume_table(&volumes, &health)))
-        div.columns {
-            (section("Secrets", part(&secrets, |all| files(FileKind::Secret, all, &services))))
-            (section("Configs", part(&configs, |all| files(FileKind::Config, all, &services))))
-        }
+        (section("Volumes", volume_table(&by_name, &health)))
+        (operation::list(&operations, HOME, "Your backups and restores"))
+        div.columns { (file_section("Secrets", FileKind::Secret, &secrets)) (file_section("Configs", FileKind::Config, &configs)) }
     };
-    let size = volumes.iter().filter_map(|volume| volume.size).sum::<u64>() as f32;
-    let summary = html! { span { (count(volumes.len(), "volume")) } span { (Unit::Disk.format(size)) } };
-    Ok(Screen::new(Section::Data, "Data", content).summary(summary))
+    let summary =
+        html! { span { (count(by_name.len(), "volume")) } span { (size(by_name.values().flatten().copied())) } };
+    Ok(Screen::new(Section::Data, "Data", content)
+        .summary(summary)
+        .buttons(Action::ScheduleBackups(Default::default()).button("Scheduled backups")))
 }
 
-/// The node and the age of a standby copy, after the volume's own node.
-fn standby(volume: &SwarmVolume) -> Markup {
-    html! { @if let Some(standby) = volume.standby.as_ref().filter(|standby| !standby.node.is_empty()) {
-        "; standby on " (standby.node) ": "
-        @if standby.current { "under 5 s old" }
-        @else if let Some(time) = &standby.content_at { (ago(time)) }
-        @else { "not complete" }
-    } }
+fn size<'a>(volumes: impl Iterator<Item = &'a SwarmVolume>) -> Markup {
+    let known = volumes.filter_map(|volume| volume.size).reduce(|sum, size| sum + size);
+    known.map_or_else(nothing, |bytes| html! { (Unit::Disk.format(bytes as f32)) })
 }
 
-fn volume_table(volumes: &[SwarmVolume], health: &Health<'_>) -> Markup {
-    if volumes.is_empty() {
+/// Several nodes have a name if each task of a service has its own data.
+fn volume_table(by_name: &BTreeMap<&str, Vec<&SwarmVolume>>, health: &Health<'_>) -> Markup {
+    if by_name.is_empty() {
         return empty(
             "No service keeps data in a volume.",
             "skep service update --mount-add source=data,target=/data db",
         );
     }
-    let rows = html! { @for (index, volume) in volumes.iter().take(MAX_ROWS).enumerate() {
-        @let is_first = !volumes[..index].iter().any(|other| other.name == volume.name);
-        tr id=[is_first.then(|| Place::Volume(&volume.name).anchor())] {
-            th scope="row" { (volume.name) small { "on " (Place::Node(&volume.node_id).link(&volume.node)) (standby(volume)) } }
-            td.wide { (state(volume, health)) }
-            td.wide { (link::services(volume.services.iter().map(String::as_str))) }
-            td.number.wide { (volume.size.map_or_else(nothing, |size| html! { (Unit::Disk.format(size as f32)) })) }
-            td {
-                @if let Some(time) = &volume.last_backup { (ago(time)) " " }
-                @else if volume.state == VolumeState::Retained { (nothing()) }
-                @else { span.faint { "none " } }
-                @if volume.last_backup_failed { (Tone::Bad.badge("failed")) }
-            }
-            td.number { div.buttons {
-                @if volume.needs_recovery {
-                    (Action::Recover { volume: volume.name.clone(), node: None, seen: None }.small_button("Recover"))
-                } @else if !matches!(volume.state, VolumeState::Missing | VolumeState::Retained) && !volume.name.contains('/') {
-                    (Action::back_up(volume).small_button("Back up"))
-                    @if volume.state == VolumeState::Ready { (Action::Move { volume: volume.name.clone(), node: String::new() }.small_button("Move")) }
+    let rows = html! { @for (name, volumes) in by_name.iter().take(MAX_ROWS) {
+        @let services = volumes.iter().flat_map(|volume| &volume.services).map(String::as_str);
+        tr id=(Place::Volume(name).anchor()) {
+            th scope="row" { (name) small { (link::services(services)) } }
+            td.wide { @if let Some(worst) = volumes.iter().map(|volume| state(volume, health)).min_by_key(|state| state.0) { (worst) } }
+            td { ul.copies {
+                @for volume in volumes.iter().take(MAX_NODES) {
+                    (copies(volume, health))
+                    @if volumes.len() > 1 { li { (buttons(volume, health)) } }
                 }
+                @if volumes.len() > MAX_NODES { li.faint { (count(volumes.len() - MAX_NODES, "more node")) } }
             } }
+            td.number.wide { (size(volumes.iter().copied())) }
+            td.number { @if let [only] = volumes[..] { (buttons(only, health)) } }
         }
     } };
-    html! { (table(&["Volume", "~State", "~Services", "~Size#", "Last backup", "#"], rows)) (more(volumes.len(), MAX_ROWS, "volume")) }
+    html! { (table(&["Volume", "~State", "Copies", "~Size#", "#"], rows)) (more(by_name.len(), MAX_ROWS, "volume")) }
+}
+
+/// An item for each place that has the data, with the age of that data.
+fn copies(volume: &SwarmVolume, health: &Health<'_>) -> Markup {
+    let on_nodes = volume.copies.iter().filter(|copy| copy.role != CopyRole::Backup);
+    let in_repositories = volume.copies.iter().filter(|copy| copy.role == CopyRole::Backup);
+    let last_backup = in_repositories.filter_map(|copy| copy.content_at.as_ref()).chain(&volume.last_backup).max();
+    html! {
+        @if volume.copies.is_empty() {
+            @let tone = if health.is_node_away(&volume.node_id) { Tone::Bad } else { Tone::Idle };
+            li { (tone.mark()) span { "on " (Place::Node(&volume.node_id).link(&volume.node)) @if tone == Tone::Bad { span.faint { " · unavailable" } } } }
+        }
+        @for copy in on_nodes { (copy_on_node(copy, volume)) }
+        @match (last_backup, volume.last_backup_failed) {
+            (Some(time), false) => li { (Tone::Good.mark()) span { "backup" span.faint { " · " (ago(time)) } } },
+            (Some(time), true) => li { (Tone::Bad.mark()) span { "backup" span.faint { " · " (ago(time)) "; the last one failed" } } },
+            (None, true) => li { (Tone::Bad.mark()) span { "backup failed" } },
+            (None, false) if is_directory(volume) => li.faint { (Tone::Idle.mark()) span { "no backup: only volumes have them" } },
+            (None, false) => @if !volume.services.is_empty() { li.faint { (Tone::Idle.mark()) span { "no backup" } } },
+        }
+    }
+}
+
+fn copy_on_node(copy: &VolumeCopy, volume: &SwarmVolume) -> Markup {
+    let (role, tone) = match copy.role {
+        CopyRole::Primary => ("primary", Tone::Good),
+        CopyRole::Standby => ("standby", Tone::Good),
+        CopyRole::Retained => ("earlier copy", Tone::Idle),
+        CopyRole::Backup => ("backup", Tone::Good),
+        CopyRole::Unverified => ("unverified copy", Tone::Idle),
+        CopyRole::Incomplete => ("incomplete copy", Tone::Idle),
+    };
+    let is_lost = !copy.available && tone == Tone::Good;
+    html! { li title=(copy.name) {
+        (if is_lost { Tone::Bad } else { tone }.mark())
+        span { (role) " on " (copy.location) span.faint {
+            @match (&copy.content_at, copy.role) {
+                (Some(time), _) => { " · " (ago(time)) }
+                (None, CopyRole::Standby) if copy.available => " · under 5 s old",
+                (None, _) => {}
+            }
+            @if is_lost { " · unavailable" }
+        } }
+        // Nodes remove their other earlier copies by themselves. Until a recovery, each may be the last data.
+        @if copy.role == CopyRole::Retained && copy.name.contains("-former-") && volume.state == VolumeState::Ready && !volume.needs_recovery {
+            (Action::RemoveVolume { volume: copy.name.clone(), node: copy.location.clone(), confirmation: None }.small_button("Remove"))
+        }
+    } }
+}
+
+/// A directory that a service mounts has a path in its name.
+fn is_directory(volume: &SwarmVolume) -> bool {
+    volume.name.contains('/')
+}
+
+fn buttons(volume: &SwarmVolume, health: &Health<'_>) -> Markup {
+    let name = || volume.name.clone();
+    let is_usable = matches!(volume.state, VolumeState::Ready | VolumeState::Local)
+        && !volume.needs_recovery
+        && !health.is_node_away(&volume.node_id)
+        && !is_directory(volume);
+    html! { div.buttons {
+        @if volume.needs_recovery { (Action::Recover { volume: name(), node: None, seen: None }.small_button("Recover")) }
+        @if volume.has_backup_plan && is_usable { (Action::BackUp { volume: name(), node: volume.node_id.clone() }.small_button("Back up")) }
+        @if volume.has_backup_plan && (is_usable || volume.needs_recovery) { (Action::Restore(RestoreForm::of(volume)).small_button("Restore")) }
+        @if is_usable && volume.state == VolumeState::Local && volume.services.is_empty() {
+            (Action::RemoveVolume { volume: name(), node: volume.node.clone(), confirmation: None }.small_button("Remove"))
+        }
+        @if is_usable && volume.state == VolumeState::Ready { (Action::Move { volume: name(), node: String::new() }.small_button("Move")) }
+    } }
 }
 
 fn state(volume: &SwarmVolume, health: &Health<'_>) -> Badge {
     match volume.state {
         VolumeState::Local => Tone::Idle.badge("local"),
+        VolumeState::Ready if volume.needs_recovery => Tone::Bad.badge("unavailable"),
         VolumeState::Ready => health.of_volume(&volume.name),
-        VolumeState::Moving => Tone::Busy.badge("moving"),
+        VolumeState::Moving => Tone::Busy.badge("in transfer"),
         VolumeState::Missing => Tone::Bad.badge("missing"),
         VolumeState::Ambiguous => Tone::Warning.badge("ambiguous"),
         VolumeState::Copy => Tone::Idle.badge("unused copy"),
         VolumeState::Retained => Tone::Idle.badge("from before a move"),
-    }
-}
-
-#[derive(Clone, Copy, strum::Display)]
-enum FileKind {
-    Secret,
-    Config,
-}
-
-impl FileKind {
-    fn place(self, name: &str) -> Place<'_> {
-        match self {
-            Self::Secret => Place::Secret(name),
-            Self::Config => Place::Config(name),
-        }
-    }
-
-    fn is_mounted(self, file: &Secret, container: &TaskSpecContainerSpec) -> bool {
-        match self {
-            Self::Secret => container.secrets.iter().flatten().any(|secret| secret.secret_id == file.id),
-            Self::Config => container.configs.iter().flatten().any(|config| config.config_id == file.id),
-        }
     }
 }
 
@@ -126,19 +181,25 @@ pub(super) fn file_name(file: &Secret) -> &str {
 }
 
 fn files(kind: FileKind, files: &[Secret], services: &[Service]) -> Markup {
-    let noun = kind.to_string().to_lowercase();
     if files.is_empty() {
-        return empty(&format!("There is no {noun}."), &format!("skep {noun} create NAME FILE"));
+        return empty(&format!("There is no {kind}."), "");
     }
     let mut sorted: Vec<_> = files.iter().collect();
     sorted.sort_by_key(|file| file_name(file));
     let rows = html! { @for file in sorted.iter().take(MAX_ROWS) {
-        @let users: Vec<_> = services.iter().filter(|service| service.spec.container().is_some_and(|container| kind.is_mounted(file, container))).collect();
-        tr id=(kind.place(file_name(file)).anchor()) {
-            th scope="row" { (file_name(file)) }
-            td { @if users.is_empty() { span.faint { "no service" } } @else { (link::services(users.iter().map(|service| service.spec.name()))) } }
+        @let (name, users) = (file_name(file), kind.users(file_name(file), services));
+        @let place = if kind == FileKind::Secret { Place::Secret(name) } else { Place::Config(name) };
+        tr id=(place.anchor()) {
+            th scope="row" { (name) small { @if users.is_empty() { "not mounted" } @else { (link::services(users.iter().copied())) } } }
             td.number.wide.faint { (ago(&file.updated_at.clone().unwrap_or_default())) }
+            td.number { @match file.spec.as_ref().and_then(|spec| spec.labels.as_ref()?.get(STACK_LABEL)) {
+                Some(stack) => a.button.small href=(Place::StackSettings(stack).url()) { "Open in stack" },
+                None => div.buttons {
+                    (Action::File(FileForm::of(kind, Some(name))).small_button("Change"))
+                    @if users.is_empty() { (Action::RemoveFile { kind, name: name.to_owned(), confirmation: None }.small_button("Remove")) }
+                },
+            } }
         }
     } };
-    html! { (table(&[&kind.to_string(), "Used by", "~Changed#"], rows)) (more(files.len(), MAX_ROWS, &noun)) }
+    html! { (table(&["Name", "~Changed#", "#"], rows)) (more(files.len(), MAX_ROWS, &kind.to_string())) }
 }

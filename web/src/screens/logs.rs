@@ -12,6 +12,8 @@ use crate::view::layout::{Screen, Section};
 use crate::view::parts::empty;
 use crate::view::range::Range;
 
+const CONTEXTS: [(u32, &str); 4] = [(0, "Matches only"), (3, "± 3 lines"), (10, "± 10 lines"), (50, "± 50 lines")];
+
 pub(crate) async fn show(Extension(client): Extension<Client>, Query(selection): Query<Selection>) -> Result<Screen> {
     let (stacks, mut services) = tokio::try_join!(client.stacks().list(), client.services().list_briefly())?;
     if services.is_empty() {
@@ -34,6 +36,9 @@ pub(crate) async fn show(Extension(client): Extension<Client>, Query(selection):
                 optgroup label="Services" { @for service in &services { (option("service", service.spec.name())) } }
             }
             input type="search" name="text" value=(selection.text) placeholder="Search the lines" aria-label="Search the lines";
+            select name="context" aria-label="Lines around each match" {
+                @for (lines, text) in CONTEXTS { option value=(lines) selected[lines == selection.context] { (text) } }
+            }
             select name="range" aria-label="Time range" {
                 @for &range in Range::ALL { option value=(range) selected[range == selection.range] { (range) } }
             }

@@ -22,6 +22,7 @@ use crate::view::link::{self, Place, node_name, task_name};
 use crate::view::parts::{self, Tone, count, empty, meter, more, part, section};
 use crate::view::range;
 
+pub(super) const TABS: [(&str, &str); 2] = [("Machines", "/nodes"), ("Network", "/network")];
 const MAX_ROWS: usize = 200;
 const MAX_GRID_NODES: usize = 30;
 const MAX_GRID_SERVICES: usize = 100;
@@ -49,7 +50,7 @@ pub(crate) async fn show(
         (section("Tasks by node", part(&placed, |(services, tasks)| grid(&nodes, services, tasks, &health))))
     };
     let summary = html! { span { (count(nodes.len(), "node")) } span { (count(report.totals.managers, "manager")) } };
-    Ok(Screen::new(Section::Nodes, "Nodes", content).summary(summary))
+    Ok(Screen::new(Section::Nodes, "Nodes", content).summary(summary).tabs(&TABS, 0))
 }
 
 /// Nodes with a problem come first.

@@ -24,7 +24,7 @@ use crate::view::chart::{self, Unit, sparkline};
 use crate::view::health::{self, Health};
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
-use crate::view::parts::{self, Tone, ago, count, empty, more, nothing, part, section, section_with};
+use crate::view::parts::{self, Tone, ago, count, more, nothing, part, section, section_with};
 use crate::view::range;
 
 /// Rows of a table. Those with a problem come first.
@@ -47,12 +47,16 @@ pub(crate) async fn show(
     let (health, routes, history) = (Health::new(&report), routes.unwrap_or_default(), metrics.history());
     let deployments =
         deployments(&client, stacks.as_deref().unwrap_or_default(), services.as_deref().unwrap_or_default()).await;
+    let has_stacks = stacks.as_ref().is_ok_and(|stacks| !stacks.is_empty());
     let applications = part(&services, |services| {
         let single: Vec<_> = services.iter().filter(|service| stack_of(service).is_none()).collect();
         html! {
-            @if services.is_empty() {
-                (section("Stacks", empty("Nothing runs yet. Deploy the Compose file of an application:", "skep stack deploy -c compose.yaml shop")))
-            } @else if single.len() < services.len() {
+            @if services.is_empty() && !has_stacks {
+                (section("Stacks", html! { div.panel.empty {
+                    p { "Nothing runs yet. Deploy an application from its Compose file, or from a Git repository." }
+                    (link::deploy())
+                } }))
+            } @else if has_stacks || single.len() < services.len() {
                 (section("Stacks", part(&stacks, |stacks| stack_table(stacks, services, &health, &routes, history))))
             }
             @if !single.is_empty() {
@@ -71,7 +75,8 @@ pub(crate) async fn show(
     Ok(Screen::new(Section::Overview, verdict, content)
         .above(html! { "Overview" })
         .state(tone.mark())
-        .summary(totals(&report)))
+        .summary(totals(&report))
+        .buttons(link::deploy()))
 }
 
 fn verdict(report: &HealthReport) -> (Tone, String) {
@@ -138,7 +143,7 @@ fn stack_table(
     for service in services {
         members.entry(stack_of(service).unwrap_or_default()).or_default().push(service);
     }
-    let mut sorted: Vec<_> = stacks.iter().map(|stack| (health.of_stack(&stack.name), stack)).collect();
+    let mut sorted: Vec<_> = stacks.iter().map(|stack| (health.of_stack(stack), stack)).collect();
     sorted.sort_by_key(|(state, _)| state.0);
     let rows = html! { @for (state, stack) in sorted.iter().take(MAX_ROWS) {
         @let own = members.get(stack.name.as_str()).map(Vec::as_slice).unwrap_or_default();

@@ -1,31 +1,36 @@
 //! `/services/{name}`: the tasks of a service, what they use, how they have failed, and its revisions.
 
 use axum::extract::{Extension, Path};
+use futures::future::OptionFuture;
 use maud::{Markup, html};
 use skep_client::revisions::of_revisions;
 use skep_client::services::{ContainerSpecExt as _, Mode, ServiceSpecExt as _};
-use skep_client::{Client, Filters};
+use skep_client::{Client, Filters, history};
 use skep_common::labels::{REPLICAS, SCALE_ON};
 use skep_model::conditions::TaskFailure;
 use skep_model::docker::ServiceUpdateStatusStateEnum as UpdateState;
 use skep_model::history::{History, HistoryQuery, Series};
-use skep_model::service::{Revision, Service};
+use skep_model::revision::DeploymentResult;
+use skep_model::service::{JobRunState, JobRuns, Revision, Service};
+use skep_model::stack::StackDetails;
 use skep_model::task::Task;
 
 use super::services::{addresses, stack_of, task_count};
-use super::tasks;
+use super::{operation, tasks};
 use crate::actions::Action;
 use crate::error::{Result, optional};
 use crate::extract::{Query, Viewer};
 use crate::metrics::MetricsSource;
 use crate::need::Need;
+use crate::operations::Operations;
 use crate::queries::ALL;
-use crate::view::chart::{self, Timeline, Unit, sparkline};
+use crate::view::changes;
+use crate::view::chart::{self, Timeline, Unit};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
+use crate::view::link::{self, Place};
 use crate::view::parts::{Tone, ago, empty, output, part, section, section_with, sentence, table};
 use crate::view::range::Window;
-use crate::view::{changes, link};
 
 const MAX_FAILURES: usize = 3;
 
@@ -33,6 +38,7 @@ pub(crate) async fn show(
     Extension(client): Extension<Client>,
     Extension(source): Extension<MetricsSource>,
     Extension(viewer): Extension<Viewer>,
+    Extension(operations): Extension<Operations>,
     Path(reference): Path<String>,
     Query(Window { range }): Query<Window>,
 ) -> Result<Screen> {
@@ -40,7 +46,8 @@ pub(crate) async fn show(
     let (id, name) = (service.id.clone(), service.spec.name().to_owned());
     let (by_id, of_service) = (Filters::by("id", &id), Filters::by("service", &id));
     let query = HistoryQuery { service: name.clone(), ..range.query() };
-    let (report, listed, tasks, nodes, routes, metrics, failures, revisions) = tokio::join!(
+    let (is_job, stack_name) = (service.spec.mode().is_job(), stack_of(&service).map(str::to_owned));
+    let (report, listed, tasks, nodes, routes, metrics, failures, revisions, stack, runs) = tokio::join!(
         client.swarm().health(),
         client.services().list(&by_id),
         client.tasks().list(&of_service),
@@ -49,11 +56,13 @@ pub(crate) async fn show(
         source.get(query),
         viewer.ask(Need::Logs, optional(client.services().failures(&id))),
         optional(client.services().history(&id)),
+        OptionFuture::from(stack_name.as_deref().map(|name| optional(client.stacks().get(name)))),
+        OptionFuture::from(is_job.then(|| optional(client.services().runs(&id)))),
     );
     // Only a list has the numbers of tasks.
     let (report, service, tasks, nodes) = (report?, listed?.pop().unwrap_or(service), tasks?, nodes?);
     let (health, routes) = (Health::new(&report), routes.unwrap_or_default());
-    let is_job = service.spec.mode().is_job();
+    let stack = stack.and_then(Result::ok).unwrap_or_default();
     let shown: Vec<&Task> = tasks.iter().filter(|task| is_job || tasks::is_current(task)).collect();
     let has_route = routes.iter().any(|route| route.service_id == id);
     let known = revisions.as_deref().unwrap_or_default();
@@ -64,15 +73,17 @@ pub(crate) async fn show(
         } else {
             tasks::table(&shown, std::slice::from_ref(&service), &nodes, &health)
         }))
-        (section_with("Usage of all tasks", range.chooser(), metrics.charts(|history| charts(&service, history, known, has_route))))
-        @if let Some(history) = metrics.history().filter(|_| has_route) { (route_table(history, &name)) }
+        @if let Some(runs) = &runs { (part(runs, run_table)) }
+        (operation::list(&operations, &Place::Service(&name).url(), "Your commands"))
+        @if let Some(history) = metrics.history().filter(|_| has_route) { (route_table(&timeline(history, known), &name)) }
+        (section_with("Usage of all tasks", range.chooser(), metrics.charts(|history| charts(&service, &timeline(history, known), has_route))))
         @match &failures {
             Ok(all) if all.is_empty() => {}
             Ok(all) => (section("Last failures", failure_list(all))),
             Err(error) => p.faint.more { "Failures are not shown: " (error.text()) },
         }
         (scaling_steps(known))
-        (section("Revisions", part(&revisions, |all| revision_list(&name, all))))
+        (section("Revisions", part(&revisions, |all| revision_list(&name, all, &stack))))
     };
     let above = html! { "Service" @if let Some(stack) = stack_of(&service) { " of " (link::stack(stack)) } };
     let summary = html! {
@@ -85,23 +96,38 @@ pub(crate) async fn show(
         @if has_route || !service.endpoint.ports.is_empty() { span { (addresses(&[&service], &routes)) } }
     };
     let screen = Screen::new(Section::Services, &name, content).above(above).summary(summary);
-    Ok(screen.state(health.of_service(&service)).buttons(buttons(&service)))
+    Ok(screen.state(health.of_service(&service)).buttons(buttons(&service, known, &stack)))
 }
 
-fn buttons(service: &Service) -> Markup {
+fn buttons(service: &Service, revisions: &[Revision], stack: &StackDetails) -> Markup {
     let name = || service.spec.name().to_owned();
+    let present = revisions.first().map(|present| &present.spec);
+    let target = revisions.iter().find(|earlier| Some(&earlier.spec) != present && !has_failed(earlier, stack));
     html! {
         (link::logs_and_activity("service", &name()))
+        (Action::RunCommand { service: name(), command: None }.button("Run a command"))
         @if matches!(service.spec.mode(), Mode::Replicated { .. }) { (Action::Scale { service: name(), replicas: None }.button("Scale")) }
-        (Action::Restart { service: name() }.button("Restart"))
-        @if service.previous_spec.is_some() { (Action::RollBackService { service: name(), to: None, seen: None }.button("Roll back")) }
+        @if service.spec.mode().is_job() { (Action::RunJob { service: name() }.button("Run now")) } @else { (Action::Restart { service: name() }.button("Restart")) }
+        @if let Some(target) = target { (Action::RollBackService { service: name(), to: Some(target.revision), seen: None }.button("Roll back")) }
     }
 }
 
-fn charts(service: &Service, history: &History, revisions: &[Revision], has_route: bool) -> Markup {
-    let used = chart::sum(Some(history), [service.spec.name()]);
-    let marks = revisions.iter().map(|revision| (revision.at.as_str(), format!("r{}", revision.name))).collect();
-    let timeline = Timeline { history, marks };
+/// A service's own update may have completed within a deployment that has failed.
+fn has_failed(revision: &Revision, stack: &StackDetails) -> bool {
+    let of_stack = stack.revisions.iter().find(|one| Some(one.revision) == revision.stack_revision);
+    revision.failed
+        || of_stack.is_some_and(|one| matches!(one.result, DeploymentResult::Failed | DeploymentResult::RolledBack))
+}
+
+fn timeline<'a>(history: &'a History, revisions: &'a [Revision]) -> Timeline<'a> {
+    Timeline {
+        history,
+        marks: revisions.iter().map(|revision| (revision.at.as_str(), format!("r{}", revision.name))).collect(),
+    }
+}
+
+fn charts(service: &Service, timeline: &Timeline<'_>, has_route: bool) -> Markup {
+    let used = chart::sum(Some(timeline.history), [service.spec.name()]);
     let limits = service
         .spec
         .task_template
@@ -127,19 +153,43 @@ fn charts(service: &Service, history: &History, revisions: &[Revision], has_rout
 }
 
 /// The routes in the range of the charts. The API puts the failing ones first.
-fn route_table(history: &History, service: &str) -> Markup {
-    let own = history.services.iter().find(|one| one.name == service);
+fn route_table(timeline: &Timeline<'_>, service: &str) -> Markup {
+    let own = timeline.history.services.iter().find(|one| one.name == service);
     let routes = own.map(|own| own.routes.as_slice()).unwrap_or_default();
+    let Some(first) = routes.first() else { return html! {} };
     let rows = html! { @for route in routes { tr {
         @let per_request = |series: &Series| series.sum() / route.requests.sum().max(f32::MIN_POSITIVE);
-        th scope="row" { (route.name) }
-        td.number.wide { (sparkline(Unit::PerSecond, &route.requests)) }
-        td.number { (Unit::Percent.format(per_request(&route.client_errors) * 100.0)) }
-        td.number.errors[route.errors.sum() > 0.0] { (Unit::Percent.format(per_request(&route.errors) * 100.0)) }
-        td.number.wide { (Unit::Seconds.format(per_request(&route.waiting))) }
+        @let share = |series: &Series| Unit::Percent.format(per_request(series) * 100.0);
+        @let rate = Unit::PerSecond.format(route.requests.current().unwrap_or_default());
+        th scope="row" {
+            (route.name)
+            @if let Some(revision) = timeline.mark_before_first(&route.errors) { small { "first 5xx after " (revision) } }
+        }
+        td.number { (timeline.sparkline(Unit::PerSecond, &route.requests, &rate)) }
+        td.number { (share(&route.client_errors)) }
+        td.number.errors[route.errors.sum() > 0.0] { (timeline.sparkline(Unit::PerSecond, &route.errors, &share(&route.errors))) }
+        td.number { (Unit::Seconds.format(per_request(&route.waiting))) }
     } } };
-    let headings = ["Route", "~Requests#", "4xx#", "5xx#", "~Mean latency#"];
-    html! { @if !routes.is_empty() { (section("Routes", table(&headings, rows))) } }
+    let marked: Vec<_> = timeline.marks_along(&first.requests).into_iter().rev().map(|(_, name)| name).collect();
+    let legend =
+        html! { @if !marked.is_empty() { span.faint.more.wide { "Dotted lines: revisions " (marked.join(", ")) } } };
+    section_with("Routes", legend, table(&["Route", "Requests#", "4xx#", "5xx#", "Latency#"], rows))
+}
+
+fn run_table(job: &JobRuns) -> Markup {
+    let rows = html! { @for run in &job.runs { tr {
+        @let tone = match run.state {
+            JobRunState::Running => Tone::Busy,
+            JobRunState::Succeeded => Tone::Good,
+            JobRunState::Failed => Tone::Bad,
+            JobRunState::Replaced | JobRunState::Skipped | JobRunState::Missed => Tone::Idle,
+        };
+        td { (tone.badge(run.state)) @if !run.message.is_empty() { small { (sentence(&run.message)) } } }
+        td.faint { @if run.due_at.is_some() { "schedule" } @else { "request" } }
+        td.number.faint { (ago(run.started_at.as_deref().unwrap_or_default())) }
+    } } };
+    let next = html! { @if let Some(next) = &job.next_run { span.faint { "Next run " (ago(next)) } } };
+    html! { @if !job.runs.is_empty() { (section_with("Runs", next, table(&["Result", "Started by", "Started#"], rows))) } }
 }
 
 fn failure_list(failures: &[TaskFailure]) -> Markup {
@@ -172,25 +222,31 @@ fn scaling_steps(revisions: &[Revision]) -> Markup {
     html! { @if !steps.is_empty() { (section("Autoscaling", table(&["Time", "Replicas", "Reason"], rows))) } }
 }
 
-fn revision_list(service: &str, revisions: &[Revision]) -> Markup {
+fn revision_list(service: &str, revisions: &[Revision], stack: &StackDetails) -> Markup {
     html! { ol.panel.timeline { @for (index, revision) in revisions.iter().enumerate() {
-        @let result = revision.result.clone().unwrap_or_default();
-        li id={ "revision-" (revision.name) } {
-            div.line {
+        @let (result, has_failed) = (revision.result.clone().unwrap_or_default(), has_failed(revision, stack));
+        @let of_stack = stack.revisions.iter().find(|one| Some(one.revision) == revision.stack_revision);
+        li id={ "revision-" (revision.name) } { details {
+            summary {
                 strong { "Revision " (revision.name) }
                 @match result.state {
+                    _ if has_failed => (Tone::Bad.badge("failed")),
                     None | Some(UpdateState::EMPTY) => {}
                     Some(UpdateState::COMPLETED) => (Tone::Good.badge("completed")),
                     Some(UpdateState::UPDATING) if index == 0 => (Tone::Busy.badge("updating")),
-                    Some(UpdateState::UPDATING) => (Tone::Idle.badge("replaced")),
-                    Some(state) => (Tone::Warning.badge(result.message.unwrap_or_else(|| state.to_string()))),
+                    Some(UpdateState::UPDATING) => (Tone::Idle.badge("superseded")),
+                    Some(state) => (Tone::Warning.badge(state.to_string().replace('_', " "))),
                 }
-                span.faint { (ago(&revision.at)) @if !revision.changed_by.is_empty() { " by " (revision.changed_by) } }
-                @if index > 0 {
-                    (Action::RollBackService { service: service.to_owned(), to: Some(revision.revision), seen: None }.small_button("Roll back to this"))
+                @match of_stack {
+                    Some(of_stack) => { span { (history::description(of_stack)) } span.faint { (changes::origin(of_stack)) } }
+                    None => span.faint { (ago(&revision.at)) @if !revision.changed_by.is_empty() { " by " (revision.changed_by) } },
                 }
             }
+            @if let Some(message) = result.message.filter(|_| result.state != Some(UpdateState::COMPLETED)) { p { (sentence(&message)) } }
             @if let Some(before) = revisions.get(index + 1) { (changes::list(&of_revisions(before, revision))) }
-        }
+            @if index > 0 && !has_failed {
+                p { (Action::RollBackService { service: service.to_owned(), to: Some(revision.revision), seen: None }.small_button("Roll back to this")) }
+            }
+        } }
     } } }
 }

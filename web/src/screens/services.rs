@@ -43,7 +43,8 @@ pub(crate) async fn show(
         }
     };
     Ok(Screen::new(Section::Services, "Services", content)
-        .summary(html! { span { (count(services.len(), "service")) } }))
+        .summary(html! { span { (count(services.len(), "service")) } })
+        .buttons(link::deploy()))
 }
 
 pub(super) fn stack_of(service: &Service) -> Option<&str> {

@@ -8,6 +8,7 @@ use skep_model::docker::{Node, TaskState};
 use skep_model::service::Service;
 use skep_model::task::Task;
 
+use crate::need::Need;
 use crate::view::health::Health;
 use crate::view::link::{self, Place, node_name, task_name};
 use crate::view::parts::{self, Tone, ago, more, nothing};
@@ -36,7 +37,7 @@ pub(super) fn table(tasks: &[&Task], services: &[Service], nodes: &[Node], healt
             td { (health.of_task(task)) @if !task.status.err.is_empty() { small { (task.status.err) } } }
             td.wide.faint { (task.spec.image_name()) }
             td.number.wide.faint { (ago(&task.status.timestamp)) }
-            td.number { @if health.of_task(task).0 == Tone::Good { a.button.small href=(Place::Shell(&task.id).url()) { "Shell" } } }
+            td.number { @if health.of_task(task).0 == Tone::Good { a.button.small href=(Place::Shell(&task.id).url()) data-needs=(Need::Exec.word()) { "Shell" } } }
         }
     } };
     html! { (parts::table(&["Task", "Node", "State", "~Image", "~Since#", "#"], rows)) (more(sorted.len(), MAX_ROWS, "task")) }

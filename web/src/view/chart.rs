@@ -86,6 +86,35 @@ pub(crate) struct Timeline<'a> {
 }
 
 impl Timeline<'_> {
+    /// The marks within a series, each with its place from 0 to 1.
+    pub(crate) fn marks_along(&self, series: &Series) -> Vec<(f32, &str)> {
+        let seconds = i64::from(self.history.step) * series.0.len().max(1) as i64;
+        let since_start = |at: &str| Some(at.parse::<Timestamp>().ok()?.as_second() - self.history.start as i64);
+        let share = |at: &str| Some((since_start(at).filter(|since| *since >= 0)? as f32 / seconds as f32).min(1.0));
+        self.marks.iter().filter_map(|(at, name)| Some((share(at)?, name.as_str()))).collect()
+    }
+
+    /// The last mark before the first value above zero. `None`: there is no such value, or no mark before it.
+    pub(crate) fn mark_before_first(&self, series: &Series) -> Option<&str> {
+        let first = series.0.iter().position(|value| *value > Some(0.0))?;
+        let end_of_period = (first + 1) as f32 / series.0.len() as f32;
+        self.marks_along(series).into_iter().find(|(share, _)| *share <= end_of_period).map(|(_, name)| name)
+    }
+
+    /// A sparkline with the marks, and `value` beside it.
+    pub(crate) fn sparkline(&self, unit: Unit, series: &Series, value: &str) -> Markup {
+        let top = series.values().fold(unit.floor(), f32::max);
+        html! { span.spark.marked {
+            svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" aria-hidden="true" {
+                (curve(series, top))
+                @for (share, name) in self.marks_along(series) {
+                    path.revision d=(format!("M{:.0} 0V{HEIGHT}", share * WIDTH)) { title { (name) } }
+                }
+            }
+            span { (value) }
+        } }
+    }
+
     /// `limit` has a value for each period.
     pub(crate) fn chart(&self, title: &str, unit: Unit, series: &Series, limit: Option<&Series>) -> Markup {
         let highest = series.values().chain(limit.iter().flat_map(|limit| limit.values())).fold(0.0, f32::max);
@@ -93,12 +122,7 @@ impl Timeline<'_> {
         let (start, step) = (self.history.start as i64, i64::from(self.history.step));
         let seconds = step * series.0.len().max(1) as i64;
         let time = |second| clock(Timestamp::from_second(second).unwrap_or_default());
-        let share = |at: &str| Some((at.parse::<Timestamp>().ok()?.as_second() - start) as f32 / seconds as f32);
-        let marks = self
-            .marks
-            .iter()
-            .filter_map(|(at, name)| Some((share(at).filter(|fraction| *fraction >= 0.0)?.min(1.0), name)));
-        let marks: Vec<_> = marks.collect();
+        let marks = self.marks_along(series);
         let values: Vec<_> =
             series.0.iter().map(|value| value.map(|number| unit.format(number)).unwrap_or_default()).collect();
         html! {

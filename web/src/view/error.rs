@@ -2,15 +2,21 @@
 
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
-use maud::{Markup, Render};
+use maud::{Markup, Render, html};
 
 use super::layout::{Screen, Section};
 use super::parts::failure;
-use crate::error::Error;
+use crate::error::{Error, FieldError};
 
 impl Render for Error {
     fn render(&self) -> Markup {
-        failure(&self.text())
+        let Self::Fields(errors) = self else { return failure(&self.text()) };
+        html! { @for FieldError { field, line, text } in errors {
+            p.field-error role="alert" data-for=(field) data-line=[line] {
+                @if let Some(line) = line { strong { "Line " (line) ": " } }
+                (skep_common::text::message(text, 2000))
+            }
+        } }
     }
 }
 

@@ -8,6 +8,7 @@ use skep_client::services::ServiceSpecExt as _;
 use skep_model::conditions::{Condition, ConditionKind, HealthReport, Severity, SubjectKind};
 use skep_model::docker::{Node, TaskState};
 use skep_model::service::Service;
+use skep_model::stack::StackDetails;
 use skep_model::task::Task;
 
 use super::link::Place;
@@ -41,8 +42,15 @@ impl<'a> Health<'a> {
         self.state(self.by_id.get(node.id()), Tone::Good.badge("ready"))
     }
 
-    pub(crate) fn of_stack(&self, name: &str) -> Badge {
-        self.state(self.by_stack.get(name), Tone::Good.badge("healthy"))
+    pub(crate) fn of_stack(&self, stack: &StackDetails) -> Badge {
+        let otherwise =
+            if stack.services == 0 { Tone::Idle.badge("not deployed") } else { Tone::Good.badge("healthy") };
+        self.state(self.by_stack.get(stack.name.as_str()), otherwise)
+    }
+
+    /// Whether the managers do not reach the node with this id.
+    pub(crate) fn is_node_away(&self, id: &str) -> bool {
+        self.report.conditions.iter().any(|condition| condition.object.id == id && is_away(condition))
     }
 
     pub(crate) fn of_service(&self, service: &Service) -> Badge {

@@ -10,6 +10,7 @@ use skep_model::access::CallerIdentity;
 
 use crate::error::{Error, optional, required};
 use crate::extract::Viewer;
+use crate::need::Need;
 use crate::{Mode, assets};
 
 /// An entry of the navigation.
@@ -22,11 +23,12 @@ pub(crate) enum Section {
     Data,
     Logs,
     Activity,
+    Tokens,
     None,
 }
 
 /// Each with its name, its address, and the path of its icon on a grid of 16.
-const NAVIGATION: [(Section, &str, &str, &str); 7] = [
+const NAVIGATION: [(Section, &str, &str, &str); 8] = [
     (Section::Overview, "Overview", "/", "M1.5 8.5h3l2-5 3 9 2-4h3"),
     (Section::Services, "Services", "/services", "M8 2l6 3-6 3-6-3zM2 8l6 3 6-3M2 11l6 3 6-3"),
     (Section::Nodes, "Nodes", "/nodes", "M2.5 2.5h11v4.5h-11zM2.5 9h11v4.5h-11zM5 4.75h.1M5 11.25h.1"),
@@ -34,6 +36,7 @@ const NAVIGATION: [(Section, &str, &str, &str); 7] = [
     (Section::Data, "Data", "/data", "M3 4a5 2 0 1 0 10 0a5 2 0 1 0-10 0v8a5 2 0 0 0 10 0v-8M3 8a5 2 0 0 0 10 0"),
     (Section::Logs, "Logs", "/logs", "M2.5 3.5h11M2.5 6.5h7M2.5 9.5h10M2.5 12.5h5"),
     (Section::Activity, "Activity", "/activity", "M8 2a6 6 0 1 0 0 12a6 6 0 1 0 0-12M8 5v3l2 1.5"),
+    (Section::Tokens, "Tokens", "/tokens", "M5 8a2.75 2.75 0 1 0 0 5.5a2.75 2.75 0 1 0 0-5.5M7 8.75l6-6M11 4.75l2 2"),
 ];
 
 /// What a handler shows. As a response, it is only its content; [`frame`] makes a document of it.
@@ -46,15 +49,40 @@ pub(crate) struct Screen {
     state: Markup,
     summary: Markup,
     buttons: Markup,
+    tabs: Markup,
     content: Markup,
-    /// Styles and scripts that only this screen needs. Such a screen has a stream of its own.
+    /// Styles and scripts that only this screen needs.
     assets: &'static [&'static str],
+    refresh: Refresh,
+}
+
+/// When the browser fetches a screen again.
+#[derive(Clone, Copy, Debug, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum Refresh {
+    /// After each change of the swarm, and at intervals.
+    Live,
+    /// Only at intervals, because it makes the nodes work.
+    Periodic,
+    /// It has a form, or a stream of its own.
+    Never,
 }
 
 impl Screen {
     pub(crate) fn new(section: Section, title: impl Into<String>, content: Markup) -> Self {
-        let [above, state, summary, buttons] = Default::default();
-        Self { section, title: title.into(), above, state, summary, buttons, content, assets: &[] }
+        let [above, state, summary, buttons, tabs] = Default::default();
+        Self {
+            section,
+            title: title.into(),
+            above,
+            state,
+            summary,
+            buttons,
+            tabs,
+            content,
+            assets: &[],
+            refresh: Refresh::Live,
+        }
     }
 
     pub(crate) fn above(self, above: Markup) -> Self {
@@ -75,7 +103,19 @@ impl Screen {
     }
 
     pub(crate) fn assets(self, assets: &'static [&'static str]) -> Self {
-        Self { assets, ..self }
+        Self { assets, refresh: Refresh::Never, ..self }
+    }
+
+    pub(crate) fn refresh(self, refresh: Refresh) -> Self {
+        Self { refresh, ..self }
+    }
+
+    /// Links to the screens about the same subject, each with its name and address.
+    pub(crate) fn tabs(self, all: &[(&str, &str)], current: usize) -> Self {
+        let tabs = html! { div.tabs { @for (index, (name, address)) in all.iter().enumerate() {
+            a href=(address) aria-current=[(index == current).then_some("page")] { (name) }
+        } } };
+        Self { tabs, ..self }
     }
 
     fn document(&self, caller: Option<&CallerIdentity>, mode: Mode) -> Markup {
@@ -84,7 +124,7 @@ impl Screen {
             (navigation(self.section, caller, mode))
             main {
                 p #connection role="status" {}
-                div #screen data-live[self.assets.is_empty()] {
+                div #screen data-refresh=(self.refresh) {
                     header.heading {
                         div {
                             p.above { (self.above) }
@@ -93,6 +133,7 @@ impl Screen {
                         }
                         div.buttons { (self.buttons) }
                     }
+                    (self.tabs)
                     (self.content)
                 }
             }
@@ -102,7 +143,8 @@ impl Screen {
                 div.results {}
             }
         };
-        document(&self.title, &[&["idiomorph.js", "dashboard.js"], self.assets].concat(), &body)
+        let lacks = caller.map(|caller| Need::lacking(&caller.rights)).unwrap_or_default();
+        document(&self.title, &[&["idiomorph.js", "dashboard.js", "forms.js"], self.assets].concat(), &lacks, &body)
     }
 }
 
@@ -131,10 +173,10 @@ pub(crate) async fn frame(
 
 /// A document for somebody who is not logged in.
 pub(crate) fn entrance(title: &str, content: &Markup) -> Markup {
-    document(title, &[], &html! { main.entrance { (logo()) h1 { (title) } (content) } })
+    document(title, &[], "", &html! { main.entrance { (logo()) h1 { (title) } (content) } })
 }
 
-fn document(title: &str, own_assets: &[&str], body: &Markup) -> Markup {
+fn document(title: &str, own_assets: &[&str], lacks: &str, body: &Markup) -> Markup {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -148,7 +190,7 @@ fn document(title: &str, own_assets: &[&str], body: &Markup) -> Markup {
                     @else { script defer src=(assets::url(name)) {} }
                 }
             }
-            body { (body) }
+            body data-lacks=(lacks) { (body) }
         }
     }
 }
@@ -160,7 +202,8 @@ fn navigation(current: Section, caller: Option<&CallerIdentity>, mode: Mode) -> 
             button #find type="button" { (icon("M7 2.5a4.5 4.5 0 1 0 0 9a4.5 4.5 0 1 0 0-9M10.5 10.5l3 3")) "Search" kbd { "/" } }
             nav aria-label="Screens" {
                 @for (section, name, address, path) in NAVIGATION {
-                    a href=(address) aria-current=[(section == current).then_some("page")] { (icon(path)) span { (name) } }
+                    @let need = (section == Section::Tokens).then(|| Need::Admin.word());
+                    a href=(address) aria-current=[(section == current).then_some("page")] data-needs=[need] { (icon(path)) span { (name) } }
                 }
             }
             div.caller {

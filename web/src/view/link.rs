@@ -10,12 +10,20 @@ use skep_model::conditions::{ConditionObject, SubjectKind};
 use skep_model::docker::Node;
 use skep_model::task::Task;
 
+use crate::need::Need;
+
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 /// An object that has a screen, or a row on one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Place<'a> {
     Stack(&'a str),
+    StackSettings(&'a str),
+    Revision {
+        stack: &'a str,
+        number: u64,
+    },
+    Operation(&'a str),
     Service(&'a str),
     /// By its id: host names can be equal.
     Node(&'a str),
@@ -45,6 +53,9 @@ impl<'a> Place<'a> {
     pub(crate) fn url(self) -> String {
         match self {
             Self::Stack(name) => format!("/stacks/{}", encode(name)),
+            Self::StackSettings(name) => format!("/stacks/{}/settings", encode(name)),
+            Self::Revision { stack, number } => format!("/stacks/{}/revisions/{number}", encode(stack)),
+            Self::Operation(id) => format!("/operations/{}", encode(id)),
             Self::Service(name) => format!("/services/{}", encode(name)),
             Self::Node(id) => format!("/nodes/{}", encode(id)),
             Self::Shell(task) => format!("/shell/{}", encode(task)),
@@ -57,7 +68,9 @@ impl<'a> Place<'a> {
     /// The id of its row.
     pub(crate) fn anchor(self) -> String {
         let (kind, name) = match self {
-            Self::Stack(name) => ("stack", name),
+            Self::Stack(name) | Self::StackSettings(name) => ("stack", name),
+            Self::Revision { number, .. } => return format!("revision-{number}"),
+            Self::Operation(id) => ("operation", id),
             Self::Service(name) => ("service", name),
             Self::Node(id) => ("node", id),
             Self::Task { id, .. } | Self::Shell(id) => ("task", id),
@@ -124,6 +137,11 @@ pub(crate) fn logs_and_activity(kind: &str, name: &str) -> Markup {
         a.button href=(with_query("/logs", &[("of", &format!("{kind}/{name}"))])) { "Logs" }
         (activity(name))
     }
+}
+
+/// A link to the form for a new stack.
+pub(crate) fn deploy() -> Markup {
+    html! { a.button.primary href="/deploy" data-needs=(Need::Deploy.word()) { "Deploy" } }
 }
 
 pub(crate) fn activity(name: &str) -> Markup {

@@ -99,6 +99,11 @@ pub(crate) fn output(lines: &[String]) -> Markup {
     html! { @if !lines.is_empty() { pre.output tabindex="0" { (lines.join("\n")) } } }
 }
 
+/// Makes the browser fetch the screen again soon, for progress that causes no event.
+pub(crate) fn refresh_soon() -> Markup {
+    html! { span data-loading hidden {} }
+}
+
 pub(crate) fn nothing() -> Markup {
     html! { span.faint { "–" } }
 }

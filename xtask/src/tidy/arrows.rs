@@ -102,7 +102,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-client", &["skep-model"]),
     ("skep-terminal", &[]),
     ("skep-top", &["skep-client", "skep-model", "skep-terminal"]),
-    ("skep-web", &["skep-client", "skep-model"]),
+    ("skep-web", &["skep-client", "skep-compose", "skep-model"]),
     (
         "skep-metrics",
         &[
