@@ -135,7 +135,7 @@ fn only_digests_are_accepted() {
 fn only_the_printable_end_of_a_task_s_output_is_kept() {
     for (output, expected) in [
         (String::new(), String::new()),
-        ("a\r\n\x1b[2Jb\rc\n".to_owned(), "a\n\u{fffd}[2Jb c".to_owned()),
+        ("a\r\n\x1b[2Jb\rc\x1b[2\n".to_owned(), "a\nb c\u{fffd}[2".to_owned()),
         ("\x1b[31mred\x1b[0m".to_owned(), "red".to_owned()),
         ("early\n".repeat(100_000) + &"x\n".repeat(10), ["x"; 10].join("\n")),
         ("x".repeat(1 << 20), "x".repeat(300)),

@@ -663,6 +663,31 @@ fn a_recovery_adopts_all_its_volumes_or_none() {
 }
 
 #[test]
+fn a_restore_stops_all_users_before_the_switch_and_survives_changes_of_the_leader() {
+    let mut w = world();
+    let plain = VolumeFacts { is_plain: true, ..with_files() };
+    change_facts(&mut w, "node0", |facts| {
+        _ = facts.volumes.get_or_insert_default().present.insert("data".into(), plain)
+    });
+    let source = RecoverySource { copy: Some(recovery_source::Copy::Snapshot(SnapshotSource::default())) };
+    let restore = |world: &Stepper| {
+        moves::recovery::start_restore(&world.state, ("data", &source), "restore", UnixTime::from_ns(world.now))
+    };
+    let earlier = w.running("node0");
+    w.must(restore(&w).unwrap().0);
+    assert!(restore(&w).is_err(), "a second restore waits for the first");
+    w.turn(500, 3);
+    assert_eq!(w.running("node0"), earlier, "the services run while the snapshot is read");
+    for _ in 0..20 {
+        step(&mut w);
+        let is_switched = matches!(phase(&w), MovePhase::Switched | MovePhase::Done);
+        assert!(!is_switched || w.running("node0").iter().all(|task| !earlier.contains(task)));
+    }
+    assert_eq!(phase(&w), MovePhase::Done);
+    assert_on(&mut w, "node0", "after the restore");
+}
+
+#[test]
 fn a_stack_leaves_room_for_other_backups_and_those_that_wait_are_a_condition() {
     use skep_domain::volumes::swarm_backups;
     use skep_health::conditions;

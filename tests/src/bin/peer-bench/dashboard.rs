@@ -20,7 +20,7 @@ const SERVICES_IN_STACK: u64 = 10;
 /// As in the browser.
 const REFRESH: Duration = Duration::from_secs(10);
 const REFRESHES: u32 = 6;
-const ASSETS: [&str; 4] = ["tokens.css", "dashboard.css", "dashboard.js", "idiomorph.js"];
+const ASSETS: [&str; 5] = ["tokens.css", "dashboard.css", "dashboard.js", "forms.js", "idiomorph.js"];
 
 /// Measures both sizes, and writes the results into the document.
 pub(crate) fn measure() -> Result<()> {

@@ -127,7 +127,10 @@ fn a_service_without_update_settings_is_protected_with_the_docker_client() -> Re
         // This server has no pages, so it answers 404.
         let update = ["service", "update", "--init", "--image", "busybox", "--args", "httpd -f -h /proc", "web"];
         let output = skep_tests::docker(&cluster.lab, "n1", None, &update).unwrap_or_else(|error| format!("{error:#}"));
-        ensure!(output.contains("rolled back") && output.contains("GET / returns 404"), "{output}");
+        // The client polls, so it may see only the end of the rollback.
+        ensure!(output.contains("rollback: ") && output.contains("GET / returns 404"), "{output}");
+        let image = docker("service inspect web --format {{.Spec.TaskTemplate.ContainerSpec.Image}}")?;
+        ensure!(image.starts_with("whoami"), "{image}");
         Ok(())
     })?;
     cluster.down()

@@ -62,9 +62,7 @@ fn status_names_causes_also_without_a_quorum_and_failures_outlive_their_service(
     cluster.skep("n4", &["system", "prune", "--force"])?;
     cluster.lab.restart_daemon("n1")?;
     let failures = eventually("the failures after a restart", || run(&cluster, "service failures crash"))?;
-    for part in
-        ["task crash.1 (busybox:latest) on n4: non-zero exit (3)\n", "  | 100\n", "  | no \u{fffd}[2Jconfiguration\n"]
-    {
+    for part in ["task crash.1 (busybox:latest) on n4: non-zero exit (3)\n", "  | 100\n", "  | no configuration\n"] {
         ensure!(failures.contains(part) && !failures.contains("  | 1\n"), "{part}: {failures}");
     }
     let killed = run(&cluster, "service failures --format '{{.Node}} {{.ExitCode}} {{.OutOfMemory}}' greedy")?;

@@ -214,7 +214,7 @@ fn the_newest_commit_runs_unless_it_has_failed_or_a_user_has_rolled_back() -> Re
     shop.require_page("built1 bound1 word3")?;
 
     shop.skep("stack rollback --to 1 shop")?;
-    shop.await_condition("not-following", "manual rollback")?;
+    shop.await_condition("not-following", "Git sync is paused")?;
     let commit = shop.push(&word("WORD=word4"))?;
     eventually("a poll", || (shop.details()?["Source"]["Commit"] == commit).then_some(()).context("none"))?;
     shop.require_page("built1 bound1 word1")?;

@@ -124,7 +124,7 @@ fn a_deployment_completes_without_its_client_and_its_leader_and_a_failed_one_is_
     project.expect(node, "deploy --timeout 60s", 2, "usage: whoami")?;
     project.expect(node, "wait", 2, "job shop_migrate already ran, and the rollback does not undo its work")?;
     project.expect(node, "history", 0, "failed, rolled back")?;
-    project.expect(node, "history --revision 3", 0, "rolled back: service shop_web failed: task shop_web.1 on n")?;
+    project.expect(node, "history --revision 4", 0, "rolled back: service shop_web failed: task shop_web.1 on n")?;
     project.write(&application(&project, "2")?)?;
     project.expect(node, "diff --prune", 0, "= 5 objects unchanged")?;
     ensure!(!cluster.skep(node, &["service", "ls"])?.contains("shop_added"), "the rollback has left a service");
