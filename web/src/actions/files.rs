@@ -117,7 +117,7 @@ pub(super) async fn store(client: &Client, form: &FileForm) -> Result<Markup> {
 
 pub(super) fn ask_remove(kind: FileKind, name: &str) -> Question {
     let body = html! {
-        p { "No service mounts it. Backups and Git sync stop working if they use it." }
+        p { "No service mounts it. A stack that uses it for Git sync gets no further commits." }
         (FormField::new("confirmation", &format!("Name of the {kind}")).required().input("text"))
     };
     let command = html! { "skep " (kind) " rm " (word(name)) };
