@@ -310,7 +310,7 @@ await step("pasted files show errors at their line, and are edited", async () =>
   await reviewAndDeploy(page, 2);
   await field(colleague, "app.env").fill("MODE=slow");
   await review(colleague);
-  await see(colleague, /Somebody else has changed/, "[role=alert]");
+  await see(colleague, /Another user has changed/, "[role=alert]");
   await colleague.close();
   expectRefusals();
   await outcome(page, "deployed");

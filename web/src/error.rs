@@ -57,7 +57,7 @@ impl Error {
         Self::Fields(vec![FieldError::new(field, text)])
     }
 
-    /// Somebody else has changed what a dialog has shown.
+    /// Another user has changed what a dialog has shown.
     pub(crate) fn outdated(what: &str) -> Self {
         Self::Refused(format!("{what} has changed since this dialog was opened, so nothing was changed; open it again"))
     }
@@ -112,7 +112,7 @@ pub(crate) fn optional<T, E: Into<Error>>(call: impl Future<Output = Result<T, E
     within(PART_TIMEOUT, call)
 }
 
-/// Waits for a call that changes something. Without an answer, nobody knows whether the managers have stored that.
+/// Waits for a call that changes something. Without an answer, the change may or may not be stored.
 pub(crate) fn change<T, E: Into<Error>>(call: impl Future<Output = Result<T, E>>) -> impl Future<Output = Result<T>> {
     change_within(API_TIMEOUT, call)
 }

@@ -20,7 +20,7 @@ const MAX_KEPT: usize = 32;
 const MAX_RUNNING: usize = 8;
 /// The last lines of output that an operation keeps, each with up to 4 kB.
 pub(crate) const MAX_LINES: usize = 500;
-/// Nobody may be watching, so a command that hangs has to end by itself.
+/// The tab may be closed, so a command that hangs has to end by itself.
 const TIMEOUT: Duration = Duration::from_hours(24);
 
 /// The operations of one caller. Clones share the list.
@@ -144,7 +144,7 @@ impl Operations {
     }
 
     pub(crate) fn get(&self, id: &str) -> Result<Operation> {
-        let unknown = "this operation is not known: the dashboard has restarted, or somebody else has started it";
+        let unknown = "this operation is not known: the dashboard has restarted, or another user has started it";
         self.list().into_iter().find(|operation| operation.id == id).ok_or_else(|| Error::Refused(unknown.to_owned()))
     }
 

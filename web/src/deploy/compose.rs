@@ -1,7 +1,7 @@
 //! Deploys files that a user has pasted or uploaded. The managers store them with the revision, for the next edit.
 //!
 //! The form begins with `compose.yaml` and `.env`. It gets a further field for each file that these refer to, and for
-//! each secret. Secrets are never among the stored files, so nobody can read them again.
+//! each secret. Secrets are never among the stored files, so they stay write-only.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -159,7 +159,7 @@ pub(crate) async fn submit(
 
 fn conflict(stack: &str) -> Error {
     Error::Refused(format!(
-        "somebody else has changed stack {stack} since you opened this form, so nothing was deployed; open it again in \
+        "another user has changed stack {stack} since you opened this form, so nothing was deployed; open it again in \
          another tab, and copy your changes there"
     ))
 }

@@ -151,7 +151,7 @@ pub(crate) async fn submit(Extension(client): Extension<Client>, Fields(form): F
     }
     let source = existing.and_then(|existing| existing.source).unwrap_or_default();
     if form.opened.as_ref().is_some_and(|opened| *opened != fingerprint(&source.settings)) {
-        let text = format!("somebody else has changed the Git settings of stack {stack}; reload this page to see them");
+        let text = format!("another user has changed the Git settings of stack {stack}; reload this page to see them");
         return Err(Error::Refused(text));
     }
     let (mut settings, own) = (form.settings(&source.settings), git_sync_name(stack));

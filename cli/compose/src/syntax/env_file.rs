@@ -39,7 +39,7 @@ pub(crate) fn parse(text: &str, outer: Interpolation<'_>, found: &mut Environmen
 /// ```
 ///
 /// # Errors
-/// A line of `changes` is malformed. If one of `stored` is, that file is dropped, because nobody can correct it.
+/// A line of `changes` is malformed. If one of `stored` is, that file is dropped, because users can't edit it.
 pub fn merge_variables(stored: &str, changes: &str) -> Result<String, Problem> {
     let mut merged = statements(stored).unwrap_or_default();
     for (name, text) in statements(changes)? {

@@ -164,7 +164,7 @@ async fn complete(
     Ok((v1::StackService { spec: Some(spec), depends_on, is_leftover: false, has_no_update_order }, warnings))
 }
 
-/// Plans a service with its last build, because nobody knows yet whether the next one differs. Returns a note.
+/// Plans a service with its last build, because the result of the next one is not known yet. Returns a note.
 fn keep_build(spec: &mut v1::ServiceSpec, before: Option<&v1::ServiceSpec>) -> Option<String> {
     let container = spec.task.as_mut()?.container.as_mut()?;
     if let Some(last) = before.map(|before| before.task().container()).filter(|last| last.image == container.image) {
