@@ -130,6 +130,12 @@ pub struct Definition {
     pub syntax: fn() -> String,
     /// The value of an object without the label.
     pub default: fn() -> Option<String>,
+    /// For a label without a default value: what happens without it, in Markdown.
+    pub unset: Option<&'static str>,
+    /// A valid value, for the documentation.
+    pub example: &'static str,
+    /// The name and value of another label that the example sets.
+    pub example_with: Option<(&'static str, &'static str)>,
     /// What the label does, in Markdown.
     pub text: &'static str,
     /// Whether a text after the name and a dot is a port for which the label has a form.
