@@ -19,13 +19,13 @@ use crate::ui::{help, missing, output, style};
 /// Exit code for an invalid command line, the same as Docker's.
 const USAGE_ERROR: u8 = 125;
 
-/// A swarm of containers in one binary
+/// Run containers on a cluster of Linux servers, from one binary
 #[derive(Parser)]
 #[command(name = "skep", disable_help_subcommand = true, max_term_width = 120)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) node: NodeArgs,
-    /// When to use colours; auto: on a terminal, unless NO_COLOR is set
+    /// When to use colours. "auto" uses them on a terminal, unless NO_COLOR is set
     #[arg(long, global = true, value_name = "WHEN", default_value = "auto", display_order = 998)]
     pub(crate) color: ColorChoice,
     #[command(subcommand)]
@@ -46,26 +46,26 @@ pub(crate) enum Command {
     /// Deploy Compose files as stacks
     #[command(subcommand)]
     Stack(commands::stack::Command),
-    /// Show host names, and manage their certificates
+    /// Manage host names and their HTTPS certificates
     #[command(subcommand)]
     Route(commands::route::Command),
-    /// Show what is not healthy in the cluster, or one object's state
+    /// Show the health of the cluster, or of one object
     Status(commands::status::Args),
-    /// Send messages about problems and failed deployments
+    /// Manage notifications about problems and failed deployments
     #[command(subcommand)]
     Notify(commands::notify::Command),
-    /// Show the cluster in a browser
+    /// Open the dashboard in a browser
     Ui(commands::dashboard::Args),
-    /// Manage tokens for colleagues and pipelines
+    /// Manage access tokens for people and CI pipelines
     #[command(subcommand)]
     Token(commands::access::token::Command),
-    /// Let the tokens of a stack use shared networks, ports and names
+    /// Allow the tokens of a stack to use shared networks, ports and host names
     #[command(subcommand)]
     Grant(commands::access::grant::Command),
-    /// Limit what a stack takes of the swarm
+    /// Limit the resources that a stack can use
     #[command(subcommand)]
     Quota(commands::access::quota::Command),
-    /// Show who has changed what, and what was refused
+    /// Show the audit log: who changed what, and which requests were denied
     Audit(commands::access::audit::AuditFlags),
     /// Show the tasks of the swarm
     #[command(subcommand)]
@@ -102,26 +102,26 @@ pub(crate) enum Command {
     System(commands::system::Command),
     /// Display system-wide information
     Info(commands::system::FormatArgs),
-    /// Show the version of client and daemon
+    /// Show the versions of the client and the daemon
     Version(commands::system::FormatArgs),
-    /// Follow the events of the node and, on a manager, of the swarm
+    /// Stream events from the node, and on a manager also from the swarm
     Events(commands::system::EventsArgs),
-    /// Take over Docker's swarm, images, volumes and containers
+    /// Migrate a swarm with its images, volumes and containers from Docker
     #[cfg(target_os = "linux")]
     Migrate(Box<commands::migrate::Args>),
-    /// Run a node
+    /// Run the Skep daemon, which makes this machine a node
     #[cfg(target_os = "linux")]
     Daemon(DaemonFlags),
-    /// Check whether this machine can be a node
+    /// Check whether this machine meets the requirements for a node
     #[cfg(target_os = "linux")]
     Doctor(commands::doctor::Args),
     /// Run test clusters with several nodes on this machine
     #[cfg(target_os = "linux")]
     #[command(subcommand)]
     Lab(commands::lab::Args),
-    /// Replace the binary of all nodes, one after the other
+    /// Upgrade Skep on all nodes, one node at a time
     Upgrade(commands::upgrade::Args),
-    /// Write the completion script for a shell
+    /// Print the completion script for a shell
     Completion {
         /// The shell
         shell: clap_complete::Shell,
@@ -158,7 +158,7 @@ pub(crate) enum Command {
     Login(commands::image::registry::LoginArgs),
     /// Log out from a registry
     Logout {
-        /// Registry; without one, Docker Hub
+        /// Registry server. Omit it for Docker Hub
         #[arg(default_value = "docker.io")]
         server: String,
     },

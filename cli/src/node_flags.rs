@@ -24,10 +24,10 @@ pub(crate) struct NodeArgs {
     /// Trust certificates signed only by this CA [default: ca.pem in DOCKER_CERT_PATH or ~/.docker]
     #[arg(long, value_name = "FILE")]
     tlscacert: Option<PathBuf>,
-    /// Path to TLS certificate file [default: cert.pem there]
+    /// Path to TLS certificate file [default: cert.pem in DOCKER_CERT_PATH or ~/.docker]
     #[arg(long, value_name = "FILE")]
     tlscert: Option<PathBuf>,
-    /// Path to TLS key file [default: key.pem there]
+    /// Path to TLS key file [default: key.pem in DOCKER_CERT_PATH or ~/.docker]
     #[arg(long, value_name = "FILE")]
     tlskey: Option<PathBuf>,
 }

@@ -27,13 +27,13 @@ pub(crate) struct Args {
     /// Name and optionally a tag (format: "name:tag")
     #[arg(short, long = "tag")]
     tags: Vec<String>,
-    /// Name of the Dockerfile (default: "PATH/Dockerfile"); - reads it from STDIN
+    /// Name of the Dockerfile, or "-" to read it from STDIN (default: "PATH/Dockerfile")
     #[arg(short, long)]
     file: Option<PathBuf>,
     /// The Dockerfile that a Compose file contains.
     #[arg(skip)]
     dockerfile_text: Option<String>,
-    /// Stack to which the image belongs; tokens of other stacks can't use it
+    /// Assign the image to a stack, so that tokens of other stacks can't use it
     #[arg(long)]
     stack: Option<String>,
     #[command(flatten)]
@@ -64,7 +64,7 @@ pub(crate) struct Args {
     /// Set type of progress output
     #[arg(long, value_enum, default_value_t)]
     progress: ProgressMode,
-    /// Directory with the build context; - reads a tar archive or a Dockerfile from STDIN
+    /// Directory with the build context, or "-" to read a tar archive or a Dockerfile from STDIN
     #[arg(value_hint = clap::ValueHint::DirPath)]
     path: String,
 }

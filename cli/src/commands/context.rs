@@ -9,7 +9,7 @@ use crate::ui::output::{self, ListArgs, line};
 use crate::ui::style::Tone;
 use crate::ui::table::Table;
 
-/// Manage contexts: names for nodes
+/// Manage contexts, which are saved connections to nodes
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a context
@@ -31,12 +31,12 @@ pub(crate) enum Command {
         /// Format output: 'json' or a template
         #[arg(short, long)]
         format: Option<String>,
-        /// Contexts; without any: the current one
+        /// Names of the contexts (default: the current context)
         names: Vec<String>,
     },
     /// Print the name of the current context
     Show,
-    /// Set the current context of skep; docker keeps its own
+    /// Set the current context. This does not affect the docker command
     Use {
         /// Name
         name: String,

@@ -15,13 +15,13 @@ use crate::ui::progress::{self, Changed, Operation, ProgressOutput};
 /// Flags of `ui`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Only print the address
+    /// Print the URL instead of opening a browser
     #[arg(long)]
     no_open: bool,
-    /// Loopback address and port
+    /// Loopback address and port to serve the dashboard on. Port 0 picks a free port
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// Serve the dashboard under this host name through the router instead, with tokens as logins
+    /// Publish the dashboard at this host name instead. Users log in with an access token
     #[arg(long, value_name = "HOST", conflicts_with_all = ["no_open", "listen", "hosted"])]
     publish: Option<String>,
     /// Serve behind the HTTPS router, with tokens as logins

@@ -20,27 +20,27 @@ use crate::ui::table::Table;
 /// The subcommands of `skep lab`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Args {
-    /// Create a lab: nodes in namespaces on a virtual switch, with a swarm; repair one that exists
+    /// Create a lab, which is a test cluster on this machine. If the lab exists, start its stopped nodes
     Up {
         #[command(flatten)]
         lab: Name,
-        /// Number of nodes [default: 3, or what the lab has]
+        /// Number of nodes [default: 3, or the current number in an existing lab]
         #[arg(long)]
         nodes: Option<usize>,
-        /// How many of them are managers [default: up to 3; 1 with --vm; or what the lab has]
+        /// Number of managers [default: up to 3, 1 with --vm, or the current number in an existing lab]
         #[arg(long)]
         managers: Option<usize>,
-        /// Start the daemons only; make no swarm
+        /// Only start the daemons, without creating a swarm
         #[arg(long)]
         no_swarm: bool,
-        /// Give each node a data disk of this size, such as 1g, that `lab fill` can fill
+        /// Give each node its own data disk of this size (e.g. 1g). Needed for `lab fill` and `lab hang`
         #[arg(long, value_name = "SIZE")]
         disk: Option<String>,
         /// Make the nodes virtual machines, each with its own kernel, memory and disk
         #[arg(long)]
         vm: bool,
-        /// How the machines are connected: lan, cloud (a public and a private network) or sites (two providers, and
-        /// homes behind NAT) [default: lan, or what the lab has]
+        /// Network layout: lan, cloud (a public and a private network) or sites (two providers, and homes behind NAT)
+        /// [default: lan, or the current layout of an existing lab]
         #[arg(long)]
         topology: Option<Topology>,
         /// Put these nodes behind 1:1 NAT, as on a cloud: n1,n3 or all
@@ -51,79 +51,80 @@ pub(crate) enum Args {
     Status {
         #[command(flatten)]
         lab: Name,
-        /// table or json
+        /// Output format: table or json
         #[arg(long, default_value = "table")]
         format: String,
     },
-    /// Run a command on a machine of a lab (n1, n2, … or outside), told where its daemon is
+    /// Run a command on a machine of a lab
     Exec {
         #[command(flatten)]
         lab: Name,
-        /// The machine
+        /// A node (n1, n2, …), or "outside" for a machine that is not in the cluster
         node: String,
         /// Command and arguments
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
-    /// Stop nodes at once, as a power failure does
+    /// Simulate a power failure of one or more nodes
     Kill {
         #[command(flatten)]
         lab: Name,
-        /// The nodes
+        /// Names of the nodes (e.g. n2)
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Kill their daemons only
+        /// Only kill the daemons, and leave the machines running
         #[arg(long)]
         daemon: bool,
-        /// Their disks lose what was not synced; needs a lab with --disk
+        /// Also discard data that was not synced to disk. Needs a lab that was created with --disk
         #[arg(long, conflicts_with = "daemon")]
         lose_cache: bool,
     },
-    /// Start stopped nodes; the daemon of a running node is killed and started again
+    /// Start stopped nodes. For a running node, kill and restart its daemon
     Restart {
         #[command(flatten)]
         lab: Name,
-        /// The nodes
+        /// Names of the nodes (e.g. n2)
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
     },
-    /// Cut the network between groups of machines, for instance: n1,n2 n3; one group alone is cut off from all others
+    /// Simulate a network partition between groups of machines
     Partition {
         #[command(flatten)]
         lab: Name,
-        /// Groups; machines that are named nowhere stay with the first
+        /// Groups of comma-separated machines (e.g. n1,n2 n3). A single group is cut off from all other machines. With
+        /// several groups, unlisted machines belong to the first
         #[arg(required = true)]
         groups: Vec<String>,
-        /// Drop only what the first group sends to the second one, or to all others
+        /// Only drop the packets that the first group sends to the second group, or to all other machines
         #[arg(long)]
         one_way: bool,
-        /// Drop only the packets of overlay networks, from and to the named nodes
+        /// Only drop overlay network packets from and to the listed nodes
         #[arg(long, conflicts_with = "one_way")]
         overlay: bool,
     },
-    /// Fill the data disks of nodes, in a lab that was made with --disk
+    /// Simulate a full data disk. Needs a lab that was created with --disk
     Fill {
         #[command(flatten)]
         lab: Name,
-        /// The nodes
+        /// Names of the nodes (e.g. n2)
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
         /// Free the space again
         #[arg(long)]
         undo: bool,
     },
-    /// Make the data disks of nodes hang, in a lab that was made with --disk: each write waits
+    /// Simulate a hanging data disk, on which every write blocks. Needs a lab that was created with --disk
     Hang {
         #[command(flatten)]
         lab: Name,
-        /// The nodes
+        /// Names of the nodes (e.g. n2)
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Let the disks answer again
+        /// Make the disks work again
         #[arg(long)]
         undo: bool,
     },
-    /// Delay or lose what two nodes send to each other, for instance: n1 n2 --delay 20ms --loss 1
+    /// Add latency or packet loss between two nodes
     Link {
         #[command(flatten)]
         lab: Name,
@@ -131,36 +132,36 @@ pub(crate) enum Args {
         one: String,
         /// Another node
         other: String,
-        /// How much later packets arrive, in each direction
+        /// Latency to add in each direction
         #[arg(long, default_value = "0ms")]
         delay: String,
-        /// Percentage of packets that get lost, in each direction
+        /// Percentage of packets to drop in each direction
         #[arg(long, default_value = "0")]
         loss: String,
-        /// Make the connection normal again
+        /// Remove the latency and packet loss
         #[arg(long, conflicts_with_all = ["delay", "loss"])]
         undo: bool,
     },
-    /// Limit the CPU time of nodes' daemons, as on a busy machine: n1 n2 --cpu 1 (percent of one CPU)
+    /// Simulate an overloaded machine by limiting the CPU time of its daemon
     Throttle {
         #[command(flatten)]
         lab: Name,
-        /// The nodes
+        /// Names of the nodes (e.g. n2)
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Percentage of one CPU that each daemon gets, until it is started again
+        /// Percentage of one CPU that each daemon gets, until it restarts
         #[arg(long, default_value = "1")]
         cpu: String,
-        /// End the limit
+        /// Remove the limit
         #[arg(long, conflicts_with = "cpu")]
         undo: bool,
     },
-    /// Undo every partition
+    /// Remove all network partitions
     Heal {
         #[command(flatten)]
         lab: Name,
     },
-    /// Remove a lab with everything that belongs to it
+    /// Remove a lab and all of its data
     Down {
         #[command(flatten)]
         lab: Name,
@@ -173,7 +174,7 @@ pub(crate) enum Args {
         /// Archive of the whoami image [default: whoami.tar beside this binary]
         #[arg(long, value_name = "FILE")]
         image: Option<PathBuf>,
-        /// Leave a lab with a stack and traffic running instead, and serve its dashboard
+        /// Instead of the demonstration, keep a lab running with a stack and sample traffic, and serve its dashboard
         #[arg(long)]
         keep: bool,
     },

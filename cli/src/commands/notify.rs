@@ -11,26 +11,26 @@ use crate::ui::output::{line, note};
 use crate::ui::table::Table;
 use crate::ui::{batch, human};
 
-/// Send messages about problems and failed deployments
+/// Manage notifications about problems and failed deployments
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Add a target: a webhook, or a channel of Slack, Discord or ntfy
+    /// Add a notification target: a webhook, or a Slack, Discord or ntfy channel
     Add(TargetFlags),
-    /// List targets, and whether they accept their messages
+    /// List notification targets and their delivery status
     #[command(visible_alias = "list")]
     Ls {
         /// Format the output: "json", or a Go template
         #[arg(long)]
         format: Option<String>,
     },
-    /// Remove targets
+    /// Remove one or more notification targets
     #[command(visible_alias = "remove")]
     Rm {
         /// Names of targets
         #[arg(required = true, value_name = "NAME")]
         targets: Vec<String>,
     },
-    /// Send a message, and fail unless the target accepts it
+    /// Send a test message, and fail if it can't be delivered
     Test {
         /// Name of the target
         name: String,
@@ -41,12 +41,12 @@ pub(crate) enum Command {
 pub(crate) struct TargetFlags {
     /// Name of the target
     name: String,
-    /// Its address, which is never shown again; "-" reads it from standard input
+    /// URL of the target, or "-" to read it from STDIN. Skep never shows it again
     url: String,
     /// Format of the messages
     #[arg(long = "type", value_name = "TYPE", default_value = "webhook")]
     kind: TypeFlag,
-    /// The least severe conditions to send; failed deployments are always sent
+    /// Minimum severity of the problems to send. Failed deployments are always sent
     #[arg(long, default_value = "warning")]
     severity: SeverityFlag,
 }

@@ -28,42 +28,42 @@ pub(crate) enum Command {
         #[arg(long)]
         format: Option<String>,
     },
-    /// Print the certificate of the local CA, which signs for names such as shop.test
+    /// Print the certificate of the local CA, which issues certificates for names such as shop.test
     Ca,
-    /// Order a certificate now, and wait for it
+    /// Request a new certificate for a host name now, and wait for the result
     Renew {
         /// Host name
         #[arg(value_name = "NAME", value_parser = HostName::parse)]
         host_name: HostName,
     },
-    /// Show or change the settings of all routes
+    /// Show or change the router settings of the cluster
     Settings(SettingsFlags),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct SettingsFlags {
-    /// Directory of the ACME server ("" for Let's Encrypt)
+    /// Directory URL of the ACME server ("" for Let's Encrypt)
     #[arg(long, value_name = "URL")]
     acme_directory: Option<String>,
-    /// Contact of the account at the CA
+    /// Contact email address for the ACME account
     #[arg(long, value_name = "ADDRESS")]
     acme_email: Option<String>,
-    /// Certificates to trust for connections to the ACME server ("" for the system's)
+    /// CA certificates to trust when connecting to the ACME server ("" for the system's certificates)
     #[arg(long, value_name = "FILE")]
     acme_roots: Option<String>,
-    /// File with KEY_ID:KEY, for a CA that demands an external account binding ("" for none)
+    /// File with KEY_ID:KEY, for a CA that requires External Account Binding ("" for none)
     #[arg(long, value_name = "FILE")]
     acme_account: Option<String>,
-    /// Subnets from which X-Forwarded-For and the PROXY protocol are accepted ("" for none)
+    /// Accept X-Forwarded-For and the PROXY protocol from these subnets ("" for none)
     #[arg(long, value_name = "SUBNETS", value_delimiter = ',')]
     trusted_proxies: Option<Vec<String>>,
-    /// Log each request on its node
+    /// Write an access log on each node
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     access_log: Option<bool>,
-    /// Which nodes without the label skep.router=false run a router
+    /// Which nodes run a router: all except those labelled skep.router=false, or only those labelled skep.router=true
     #[arg(long = "nodes", value_name = "WHICH")]
     routers: Option<RouterNodes>,
-    /// IPv4 address that one node with a healthy router has at a time ("" for none)
+    /// Floating IPv4 address, which is assigned to one node with a healthy router at a time ("" for none)
     #[arg(long, alias = "floating-address", value_name = "ADDRESS")]
     floating_ip: Option<String>,
     /// Format the output: "json", or a Go template

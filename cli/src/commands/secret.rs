@@ -28,18 +28,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The commands of both groups. Their help texts must fit secrets and configs.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create one from a file or STDIN as content
+    /// Create a secret or config from a file or STDIN
     Create {
         /// Labels, name=value
         #[arg(short, long = "label", value_parser = parse::label)]
         labels: Vec<String>,
         /// Name
         name: String,
-        /// File with the content; - is STDIN
+        /// File with the content, or "-" to read from STDIN
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: String,
     },
-    /// Change the content to that of a file or STDIN, and wait until the services that use it are updated
+    /// Replace the content of a secret or config, and update the services that use it
     Update {
         /// Exit immediately instead of waiting for the services
         #[arg(short, long, num_args = 0..=1, default_missing_value = "true", default_value_t = false,
@@ -47,26 +47,26 @@ pub(crate) enum Command {
         detach: bool,
         /// Name
         name: String,
-        /// File with the content; - is STDIN
+        /// File with the content, or "-" to read from STDIN
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: String,
     },
-    /// List all
+    /// List secrets or configs
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Display detailed information on one or more
+    /// Display detailed information on one or more secrets or configs
     Inspect {
         /// Format output: 'json' or a template
         #[arg(short, long)]
         format: Option<String>,
-        /// Names or ids
+        /// Names or IDs
         #[arg(required = true)]
         names: Vec<String>,
     },
-    /// Remove one or more
+    /// Remove one or more secrets or configs
     #[command(visible_alias = "remove")]
     Rm {
-        /// Names or ids
+        /// Names or IDs
         #[arg(required = true)]
         names: Vec<String>,
     },

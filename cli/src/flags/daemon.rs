@@ -22,7 +22,7 @@ pub struct DaemonFlags {
     /// Directory for persistent state [default: /var/lib/skep]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Directory for state that a reboot may delete [default: /run/skep]
+    /// Directory for runtime state, such as sockets [default: /run/skep]
     #[arg(long, value_name = "DIR")]
     pub run_dir: Option<PathBuf>,
     /// Socket to serve the Engine API on, repeatable [default: unix:///run/skep/skep.sock]
@@ -37,7 +37,7 @@ pub struct DaemonFlags {
     /// Address or interface for VXLAN traffic
     #[arg(long, value_name = "ADDRESS")]
     pub data_path_addr: Option<String>,
-    /// VXLAN port of a swarm that this node creates; encrypted traffic uses the next one [default: 4789]
+    /// VXLAN port for a swarm that this node creates. Encrypted traffic uses this port plus one [default: 4789]
     #[arg(long, value_name = "PORT")]
     pub data_path_port: Option<u16>,
     /// Parent cgroup of containers [default: skep]

@@ -28,10 +28,11 @@ const INSTALL_SCRIPT: &str = include_str!("../../../deploy/release/install.sh");
 /// Flags that select what is installed.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BinaryFlags {
-    /// The binary for Linux to install [default: this binary if the machine can run it, or else that of its release]
+    /// Linux binary to install [default: this binary if the machine can run it, otherwise the matching one from the
+    /// same release]
     #[arg(long, alias = "program", value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// Let the machine install this release instead: its https:// address, or a directory of the machine
+    /// Install from a release instead: an https:// URL, or a directory on the remote machine
     #[arg(long, value_name = "ADDRESS", conflicts_with = "binary")]
     release: Option<String>,
 }

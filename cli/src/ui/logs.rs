@@ -41,10 +41,10 @@ pub(crate) struct LogFlags {
     /// Follow log output
     #[arg(short, long)]
     follow: bool,
-    /// Show logs since a time or an age (e.g. 42m, 3d, 19:46, yesterday)
+    /// Show logs since a timestamp or relative time (e.g. 42m, 3d, 19:46, yesterday)
     #[arg(long, default_value = "")]
     since: String,
-    /// Show logs before a time or an age
+    /// Show logs before a timestamp or relative time (e.g. 42m)
     #[arg(long, default_value = "")]
     until: String,
     /// Number of lines to show from the end of the logs
@@ -76,7 +76,7 @@ impl LogFlags {
 pub(crate) struct Flags {
     #[command(flatten)]
     common: LogFlags,
-    /// Only show lines that match a regular expression; (?i) at its start ignores case
+    /// Only show lines that match a regular expression. Start it with (?i) to ignore case
     #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
     grep: Option<String>,
     /// Also show this many lines of the same task before and after each match

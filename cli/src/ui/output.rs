@@ -25,7 +25,7 @@ const OPTIONAL: &str = "\
 /// Flags that all lists share.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct ListArgs {
-    /// Provide filter values, name=value, repeatable: name=web, id=abc, label=tier or label=tier=front
+    /// Filter the output, repeatable (e.g. name=web, id=abc, label=tier or label=tier=front)
     #[arg(short, long = "filter", value_name = "FILTER")]
     pub(crate) filters: Vec<String>,
     /// Format output: table, json, 'table {{.ID}}\t{{.Name}}', or a template: '{{.Name}}'

@@ -11,19 +11,19 @@ use crate::ui::table::Table;
 /// Flags of `audit`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AuditFlags {
-    /// Only entries since a time, such as 2h or 2026-05-01T12:00:00Z
+    /// Only show entries since a timestamp or relative time (e.g. 2h or 2026-05-01T12:00:00Z)
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Only requests of this token, service or user
+    /// Only show requests from this token, service or user
     #[arg(long, value_name = "NAME")]
     actor: Option<String>,
-    /// Only requests about this stack
+    /// Only show requests for this stack
     #[arg(long)]
     stack: Option<String>,
-    /// Only requests that were refused for their token or rights
+    /// Only show requests that were denied because of an invalid token or missing permissions
     #[arg(long)]
     refused: bool,
-    /// Only the newest entries
+    /// Number of entries to show from the end of the log
     #[arg(short = 'n', long, value_name = "NUMBER")]
     tail: Option<usize>,
     /// Format the output: "json", or a Go template

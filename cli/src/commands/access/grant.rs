@@ -8,12 +8,12 @@ use skep_model::access::{GrantChange, GrantSet};
 use crate::ui::output::line;
 use crate::ui::table::Table;
 
-/// Let the tokens of a stack use shared networks, ports and names
+/// Allow the tokens of a stack to use shared networks, ports and host names
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Grant something to a stack
+    /// Allow the tokens of a stack to use a resource outside of the stack
     Add(GrantFlags),
-    /// Take back grants that no service uses
+    /// Remove grants from a stack. A grant that a service still uses can't be removed
     #[command(visible_alias = "remove")]
     Rm(GrantFlags),
     /// List grants
@@ -28,24 +28,25 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("grants").required(true).multiple(true))]
 pub(crate) struct GrantFlags {
-    /// Stack, which need not exist yet
+    /// Name of the stack. It does not have to exist yet
     stack: String,
-    /// Network of another stack, or of none
+    /// Network outside of the stack that its services may join
     #[arg(long = "network", value_name = "NETWORK", group = "grants")]
     networks: Vec<String>,
-    /// Port to publish; it gets the requests for any program of a node with that port
+    /// Port that the stack may publish. Warning: it takes over the traffic of any program that uses this port on a node
     #[arg(long = "port", value_name = "PORT", group = "grants")]
     ports: Vec<u16>,
-    /// Host name, or *.DOMAIN; the tokens of other stacks then can't take it
+    /// Host name or *.DOMAIN that the stack may use. Tokens of other stacks can then no longer claim it
     #[arg(long = "host", value_name = "NAME", group = "grants")]
     hosts: Vec<String>,
-    /// Image name without a tag, to run and to build; it may end in *
+    /// Image that the stack may run and build, without a tag. The name may end in *
     #[arg(long = "image", value_name = "NAME", group = "grants")]
     images: Vec<String>,
-    /// Volume of another stack, of none, or with driver options
+    /// Volume that the stack may mount, although it is outside of the stack or has driver options
     #[arg(long = "volume", value_name = "VOLUME", group = "grants")]
     volumes: Vec<String>,
-    /// What its containers and builds may connect to: "metadata" of the cloud, or "nodes:PORT"
+    /// Destination that the stack's containers and builds may connect to: "metadata" for the cloud's metadata service,
+    /// or "nodes:PORT" for a port on the nodes
     #[arg(long, value_name = "DESTINATION", group = "grants")]
     reach: Vec<String>,
 }

@@ -10,15 +10,15 @@ use crate::ui::human;
 use crate::ui::output::{line, note, warning};
 use crate::ui::table::Table;
 
-/// Limit what a stack takes of the swarm
+/// Limit the resources that a stack can use
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Set quotas of a stack; each value may be "unlimited" or "default"
+    /// Set the quotas of a stack. Each option also accepts "unlimited" and "default"
     Set(Box<QuotaFlags>),
-    /// List quotas with their use
+    /// List quotas and current usage
     #[command(visible_alias = "list")]
     Ls {
-        /// Only those of this stack
+        /// Only show the quotas of this stack
         stack: Option<String>,
         /// Format the output: "json", or a Go template
         #[arg(long)]
@@ -29,27 +29,27 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("quotas").required(true).multiple(true))]
 pub(crate) struct QuotaFlags {
-    /// Stack, which need not exist yet
+    /// Name of the stack. It does not have to exist yet
     stack: String,
-    /// Memory of all tasks
+    /// Total memory of all tasks (e.g. 4G)
     #[arg(long, value_name = "SIZE", group = "quotas")]
     memory: Option<String>,
-    /// CPUs of all tasks
+    /// Total CPUs of all tasks
     #[arg(long, value_name = "NUMBER", group = "quotas")]
     cpus: Option<String>,
-    /// Tasks
+    /// Maximum number of tasks
     #[arg(long, value_name = "NUMBER", group = "quotas")]
     tasks: Option<String>,
-    /// Size of its specifications, secrets and configs on each manager
+    /// Total size of the service definitions, secrets and configs that the managers store for the stack
     #[arg(long, value_name = "SIZE", group = "quotas")]
     bytes: Option<String>,
-    /// Networks
+    /// Maximum number of networks
     #[arg(long, value_name = "NUMBER", group = "quotas")]
     networks: Option<String>,
-    /// Host names and their paths
+    /// Maximum number of host names. A name counts once for each of its paths
     #[arg(long, value_name = "NUMBER", group = "quotas")]
     hosts: Option<String>,
-    /// Longest grace period for the stop of a task
+    /// Maximum stop grace period of a task
     #[arg(long, value_name = "DURATION", group = "quotas")]
     grace: Option<String>,
 }

@@ -12,10 +12,10 @@ use crate::ui::output::{line, note};
 use crate::ui::table::Table;
 use crate::ui::{batch, human};
 
-/// Manage tokens for colleagues and pipelines
+/// Manage access tokens for people and CI pipelines
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create a token, and print it once
+    /// Create an access token. It is printed only once
     Create(TokenFlags),
     /// List tokens
     #[command(visible_alias = "list")]
@@ -24,20 +24,20 @@ pub(crate) enum Command {
         #[arg(long)]
         format: Option<String>,
     },
-    /// Revoke tokens, and end their open streams
+    /// Revoke tokens, and close their open streams, such as logs and exec sessions
     #[command(visible_alias = "rm")]
     Revoke {
         /// Names of tokens
         #[arg(required = true, value_name = "NAME")]
         tokens: Vec<String>,
     },
-    /// Show your own name and rights
+    /// Show who you are logged in as, and your permissions
     Whoami,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct TokenFlags {
-    /// Name of the token, for lists and the audit log
+    /// Name of the token, as shown in lists and in the audit log
     name: String,
     /// What the token may do
     #[arg(long)]

@@ -11,9 +11,9 @@ use crate::ui::backups;
 /// What a command is about.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Subject {
-    /// Volume (default: the whole swarm)
+    /// Name of a volume (default: the whole swarm)
     pub(super) volume: Option<String>,
-    /// Node of the volume (default: the node on which its services use it, or the one that this command talks to)
+    /// Node that has the volume (default: the node where services use it, or the node that you are connected to)
     #[arg(long, requires = "volume")]
     pub(super) node: Option<String>,
 }
@@ -21,13 +21,14 @@ pub(crate) struct Subject {
 /// A repository, and where its password comes from.
 #[derive(Debug, clap::Args)]
 pub(super) struct RepositoryFlags {
-    /// Directory on the node, or s3://BUCKET/PATH (default: that of the volume's schedule, or of the swarm's)
+    /// Backup repository: a directory on the node, or s3://BUCKET/PATH (default: the volume's own repository, or the
+    /// swarm's)
     #[arg(id = "repository", short, long, value_name = "TARGET", value_hint = clap::ValueHint::DirPath)]
     pub(super) target: Option<String>,
     /// Read the repository's password from a file (default: $RESTIC_PASSWORD, or a prompt)
     #[arg(long, value_name = "FILE", requires = "repository", conflicts_with = "env_file")]
     pub(super) password_file: Option<PathBuf>,
-    /// File on the volume's node with RESTIC_PASSWORD and AWS_…
+    /// File on the volume's node that sets RESTIC_PASSWORD and the AWS_… credentials
     #[arg(long, value_name = "FILE", requires_all = ["volume", "repository"])]
     pub(super) env_file: Option<String>,
 }
@@ -36,19 +37,20 @@ pub(super) struct RepositoryFlags {
 #[derive(Debug, clap::Args)]
 #[group(multiple = true, requires_all = ["volume", "repository"])]
 pub(super) struct Hooks {
-    /// Run a shell command in the container that uses the volume before the backup; if it fails, there is no backup
+    /// Shell command to run before the backup, in the container that uses the volume. If it fails, the backup fails
     #[arg(long, value_name = "COMMAND")]
     pub(super) before: Option<String>,
-    /// Run a shell command in that container after the backup, also if the backup fails
+    /// Shell command to run in the container after the backup, even if the backup failed
     #[arg(long, value_name = "COMMAND")]
     pub(super) after: Option<String>,
-    /// Run a shell command in that container that writes a tar archive of the volume, and store that instead
+    /// Shell command to run in the container that prints a tar archive. The archive is stored instead of the volume's
+    /// files
     #[arg(long, value_name = "COMMAND")]
     pub(super) archive: Option<String>,
-    /// Run a shell command in that container, and store its output as the additional file skep.dump
+    /// Shell command to run in the container. Its output is added to the backup as the file skep.dump
     #[arg(long, value_name = "COMMAND")]
     pub(super) dump: Option<String>,
-    /// Container or service for these commands, if several containers use the volume
+    /// Container or service that runs the backup commands, if several containers use the volume
     #[arg(long)]
     pub(super) container: Option<String>,
 }
@@ -81,22 +83,22 @@ pub(crate) struct ListArgs {
 
 /// Flags of `restore`.
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("volume", |volume| volume.help("Volume; `skep swarm restore` restores a whole swarm")))]
+#[command(mut_arg("volume", |volume| volume.help("Volume to restore. For a whole swarm, use `skep swarm restore`")))]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     pub(super) subject: Subject,
     #[command(flatten)]
     pub(super) repository: RepositoryFlags,
-    /// Snapshot, as `skep backup ls VOLUME` lists it (default: the newest one)
+    /// Snapshot to restore, from `skep backup ls VOLUME` (default: the latest one)
     #[arg(long, value_name = "ID")]
     pub(super) snapshot: Option<String>,
-    /// Volume that was backed up, if it has another name
+    /// Restore the backup of this other volume
     #[arg(long, value_name = "VOLUME")]
     pub(super) from: Option<String>,
-    /// Replace the content of the volume, and do not prompt before the recovery of a lost one
+    /// Overwrite the current content of the volume. For a lost volume, recover it without prompting
     #[arg(short, long)]
     pub(super) force: bool,
-    /// Replace the content while services use the volume: they restart, and the former content is kept
+    /// Restore a volume that services are using. They restart, and the old content is kept as a separate volume
     #[arg(long, conflicts_with_all = ["from", "node", "env_file"])]
     pub(super) restart: bool,
 }
@@ -106,13 +108,15 @@ pub(crate) struct RestoreArgs {
 pub(crate) struct EnableArgs {
     #[command(flatten)]
     pub(super) subject: Subject,
-    /// Directory, or s3://BUCKET/PATH. For the swarm, all nodes need it, and omitted settings keep their values
+    /// Backup repository: a directory, or s3://BUCKET/PATH. For swarm backups, every node needs access to it, and
+    /// options that you omit keep their current values
     #[arg(short, long, value_name = "TARGET", value_hint = clap::ValueHint::DirPath)]
     pub(super) repository: Option<String>,
-    /// For the swarm: secret with the lines RESTIC_PASSWORD=… and AWS_…=…
+    /// For swarm backups: name of a secret that sets RESTIC_PASSWORD and the AWS_… credentials, one per line
     #[arg(long, conflicts_with = "volume")]
     pub(super) secret: Option<String>,
-    /// For a volume: file on its node with these lines (default: /etc/skep/backup.env)
+    /// For volume backups: file on the volume's node that sets RESTIC_PASSWORD and the AWS_… credentials (default:
+    /// /etc/skep/backup.env)
     #[arg(long, value_name = "FILE", requires = "volume")]
     pub(super) env_file: Option<String>,
     /// Cron expression (default: '0 3 * * *')
@@ -121,7 +125,7 @@ pub(crate) struct EnableArgs {
     /// Time zone of the schedule, e.g. Europe/Berlin (default: UTC)
     #[arg(long, value_name = "ZONE")]
     pub(super) time_zone: Option<String>,
-    /// Keep only this many snapshots of each volume and of the state (default: 0, which keeps all)
+    /// Number of snapshots to keep of each volume and of the cluster state (default: 0, which keeps all)
     #[arg(long, value_name = "NUMBER")]
     pub(super) keep: Option<u32>,
     #[command(flatten)]

@@ -17,14 +17,14 @@ use flags::{CreateArgs, EnableArgs, ListArgs, RestoreArgs, Subject};
 pub(crate) enum Command {
     /// Back up the swarm or one volume now
     Create(CreateArgs),
-    /// List the last backup of each part of the swarm, or the snapshots of a volume or repository
+    /// List the latest backups of the swarm, or the snapshots of a volume or repository
     #[command(visible_alias = "list")]
     Ls(ListArgs),
     /// Restore a volume from a snapshot
     Restore(RestoreArgs),
-    /// Schedule the backups of the swarm or of one volume, and make one now
+    /// Schedule backups of the swarm or of one volume, and run the first backup now
     Enable(EnableArgs),
-    /// End a schedule; the existing backups stay usable
+    /// Stop scheduled backups. Existing backups are kept
     Disable(Subject),
 }
 

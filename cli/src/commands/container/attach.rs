@@ -41,7 +41,7 @@ pub(crate) struct ExecArgs {
     tty: bool,
     #[command(flatten)]
     process: ProcessFlags,
-    /// Container, task (web.1), or service: its first running task
+    /// Container, task (web.1) or service. For a service, its first running task is used
     container: String,
     /// Command and its arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]

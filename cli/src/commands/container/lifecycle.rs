@@ -126,7 +126,7 @@ pub(crate) enum Command {
     },
     /// Execute a command in a running container
     Exec(ExecArgs),
-    /// Copy files/folders between a container and the local filesystem: CONTAINER:PATH, a path, or - for a tar
+    /// Copy files/folders between a container and the local filesystem
     Cp {
         /// Archive mode: files belong to the container's user
         #[arg(short, long)]
@@ -156,23 +156,23 @@ pub(crate) enum Command {
         /// Container
         container: String,
     },
-    /// Display the running processes of a container, or what all containers of the cluster use
+    /// Show live resource usage of the cluster, or the processes of a container
     #[command(override_usage = "skep top [OPTIONS]\n       skep top CONTAINER [PS_OPTION]...")]
     Top {
         #[command(flatten)]
         view: usage::View,
-        /// Show the processes of this container (default: what all containers of the cluster use)
+        /// Show the processes of this container (default: the resource usage of the whole cluster)
         container: Option<String>,
         /// Options of ps, e.g. aux
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "PS_OPTION")]
         options: Vec<String>,
     },
-    /// Display the resource usage of containers, by default of all in the cluster
+    /// Display the resource usage of containers across the cluster
     #[command(override_usage = "skep stats [OPTIONS]\n       skep stats CONTAINER...")]
     Stats {
         #[command(flatten)]
         view: usage::View,
-        /// Show these containers only, once (default: all containers of the cluster)
+        /// Print the usage of these containers once (default: all containers in the cluster)
         #[arg(value_name = "CONTAINER")]
         containers: Vec<String>,
     },

@@ -74,7 +74,7 @@ pub(crate) enum Short {
         /// Set commit message for imported image
         #[arg(short, long, default_value = "")]
         message: String,
-        /// Tar archive of a root file system; - is STDIN
+        /// Tar archive of a root file system, or "-" to read from STDIN
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: String,
         /// Name of the image

@@ -28,7 +28,7 @@ pub(crate) struct PullArgs {
     /// Suppress verbose output
     #[arg(short, long)]
     quiet: bool,
-    /// Image, with a tag or digest; without one, latest
+    /// Image name, optionally with a tag or digest (default tag: latest)
     image: String,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct PushArgs {
     /// Suppress verbose output
     #[arg(short, long)]
     quiet: bool,
-    /// Image; its name contains the registry
+    /// Image name, including the registry (e.g. registry.example.org/shop:1.2)
     image: String,
 }
 
@@ -51,13 +51,13 @@ pub(crate) struct LoginArgs {
     /// User name
     #[arg(short, long, default_value = "")]
     username: String,
-    /// Password; other users of this machine can read it while the command runs
+    /// Password. Other users of this machine can see it while the command runs, so prefer --password-stdin
     #[arg(short, long, conflicts_with = "password_stdin")]
     password: Option<String>,
     /// Take the password from STDIN
     #[arg(long)]
     password_stdin: bool,
-    /// Registry; without one, Docker Hub
+    /// Registry server. Omit it for Docker Hub
     #[arg(default_value = DOCKER_HUB)]
     server: String,
 }

@@ -33,34 +33,34 @@ const PORT: u16 = 2377;
 #[derive(Debug, clap::Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
 pub(crate) struct Args {
-    /// Show what carries over and what will be different; change nothing
+    /// Show what would be migrated and what would behave differently, without changing anything
     #[arg(long, conflicts_with_all = ["undo", "start", "images"])]
     check: bool,
-    /// Only take over the images, while Docker is still running; this shortens the interruption
+    /// Only import the images. Run this first, while Docker is still running, to shorten the downtime
     #[arg(long)]
     images: bool,
-    /// Join the swarm that was taken over on another machine, at this address, instead of creating one
+    /// Join the already migrated swarm at this manager address, instead of creating a swarm
     #[arg(long, value_name = "HOST[:PORT]")]
     join: Option<String>,
-    /// Join token for --join; a manager finds it in its own files
+    /// Join token for --join. Not needed on a machine that was a Docker Swarm manager
     #[arg(long, requires = "join")]
     token: Option<String>,
-    /// Start services that were created with --replicas 0: all of them, or those of the given stacks and services
+    /// Start the services that were migrated with --replicas 0. Name stacks or services to start only those
     #[arg(long, value_name = "NAME", num_args = 0.., conflicts_with = "undo")]
     start: Option<Vec<String>>,
-    /// Give everything back to Docker, with all changes to volumes
+    /// Undo the migration. Volumes return to Docker with their current data
     #[arg(long)]
     undo: bool,
-    /// Create the services without running tasks; `--start` starts them
+    /// Create the services without starting any tasks. Start them later with --start
     #[arg(long, value_name = "0", value_parser = clap::value_parser!(u64).range(0..=0))]
     replicas: Option<u64>,
-    /// Copy of the directory `swarm` of a manager, instead of this machine's own
+    /// Read the swarm from this copy of a Docker manager's `swarm` directory, instead of from this machine
     #[arg(long, value_name = "DIRECTORY")]
     store: Option<PathBuf>,
-    /// Key of a swarm with locked managers, SWMKEY-1-…; `-` reads it from standard input
+    /// Unlock key of a swarm with autolock (SWMKEY-1-…), or "-" to read it from STDIN
     #[arg(long, value_name = "KEY")]
     unlock_key: Option<String>,
-    /// Leave out objects that Skep does not support
+    /// Skip objects that Skep does not support
     #[arg(long)]
     skip_refused: bool,
     /// Copy volumes if Docker's data is on another file system
@@ -69,10 +69,10 @@ pub(crate) struct Args {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Data directory of Docker's engine
+    /// Data directory of Docker Engine
     #[arg(long, value_name = "DIRECTORY", default_value = "/var/lib/docker")]
     docker_root: PathBuf,
-    /// Directory of the running state of Docker's engine
+    /// Runtime state directory of Docker Engine
     #[arg(long, value_name = "DIRECTORY", default_value = "/run/docker")]
     docker_exec_root: PathBuf,
     /// Advertised address of the new manager (format: <ip|interface>[:port])

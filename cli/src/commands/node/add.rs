@@ -25,15 +25,15 @@ pub(crate) struct Args {
     /// Add the machines as managers
     #[arg(long)]
     manager: bool,
-    /// Option for ssh, as in its configuration file, repeatable: Port=2222, IdentityFile=~/.ssh/other
+    /// Pass an option to ssh, repeatable (e.g. Port=2222 or IdentityFile=~/.ssh/other)
     #[arg(long, value_name = "OPTION")]
     ssh_option: Vec<String>,
-    /// Address or interface that the machines advertise [default: the address with which they reach this node]
+    /// Address or interface that the new nodes advertise [default: the address that they use to reach this node]
     #[arg(long, value_name = "ADDRESS")]
     advertise_addr: Option<String>,
     #[command(flatten)]
     binary: BinaryFlags,
-    /// Machines, as for ssh: root@203.0.113.5
+    /// SSH destinations (e.g. root@203.0.113.5)
     #[arg(required = true, value_name = "USER@HOST")]
     machines: Vec<String>,
 }

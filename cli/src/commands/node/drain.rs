@@ -38,16 +38,16 @@ const ACTIVE: [TaskState; 6] = [
 /// Flags of `drain`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Stop each task after its successor runs, and wait until all run elsewhere
+    /// Start each replacement task before stopping the old one, and wait until all tasks have moved
     #[arg(long)]
     wait: bool,
-    /// Move the volumes that keep tasks on the nodes without asking; implies --wait
+    /// Also move the volumes of the tasks, without prompting. Implies --wait
     #[arg(long)]
     move_volumes: bool,
-    /// Also stop tasks that can run on no other node; the command then ends with an error
+    /// Also stop tasks that no other node can run. The command then exits with an error
     #[arg(short, long)]
     force: bool,
-    /// Nodes; "skep node update --availability active NODE" undoes a drain
+    /// Nodes to drain. To undo it, run "skep node update --availability active NODE"
     #[arg(required = true)]
     nodes: Vec<String>,
 }

@@ -21,7 +21,7 @@ use crate::ui::tasks;
 /// Manage swarm nodes
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Install Skep on other machines over ssh, and let them join the swarm
+    /// Install Skep on other machines over SSH, and add them to the swarm
     Add(add::Args),
     /// List nodes in the swarm
     #[command(visible_alias = "list")]
@@ -35,11 +35,11 @@ pub(crate) enum Command {
         /// Nodes
         nodes: Vec<String>,
     },
-    /// Measure the network paths between nodes, and show what blocks them
+    /// Test the network connections between nodes, and show what blocks them
     Paths(paths::Args),
     /// Update a node
     Update(update::Args),
-    /// Move the tasks of one or more nodes to others
+    /// Move all tasks off one or more nodes
     Drain(drain::Args),
     /// Promote one or more nodes to manager in the swarm
     Promote {
@@ -74,7 +74,7 @@ pub(crate) struct Inspect {
     /// Print the information in a human friendly format
     #[arg(long)]
     pretty: bool,
-    /// Nodes; "self" is the node that executes the command
+    /// Names or IDs of the nodes, or "self" for the node that you are connected to
     #[arg(required = true)]
     nodes: Vec<String>,
 }

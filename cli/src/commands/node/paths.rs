@@ -13,7 +13,7 @@ pub(crate) struct Args {
     /// Format output: json, or a template: '{{.From}} {{.To}} {{.Path}}'
     #[arg(long)]
     format: Option<String>,
-    /// Only measure the paths from this node
+    /// Only test the connections from this node
     node: Option<String>,
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct Args {
     /// Service mode: replicated, global, replicated-job, global-job
     #[arg(long, default_value = "replicated")]
     mode: String,
-    /// Tasks of a replicated job that run at the same time (default: all)
+    /// Number of job tasks to run concurrently (default: all)
     #[arg(long)]
     max_concurrent: Option<u64>,
     /// Service name

@@ -11,7 +11,7 @@ pub(crate) struct Args {
     /// Print a line for each failure: json, or a template: '{{.ExitCode}}'
     #[arg(long)]
     format: Option<String>,
-    /// Service; one that was removed, by its name
+    /// Name or ID of the service. For a removed service, use its name
     service: String,
 }
 

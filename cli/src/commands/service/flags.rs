@@ -38,7 +38,7 @@ pub(crate) struct CommonFlags {
     image: ImageFlags,
     #[command(flatten)]
     schedule: ScheduleFlags,
-    /// Whether tasks move when nodes join or come back: auto or off
+    /// Spread the tasks again when nodes join or come back: auto or off
     #[arg(long, value_name = "WHEN")]
     rebalance: Option<String>,
     /// Endpoint mode: vip or dnsrr
@@ -50,10 +50,10 @@ pub(crate) struct CommonFlags {
     /// Logging driver options, name=value
     #[arg(long = "log-opt")]
     log_options: Vec<String>,
-    /// Number of tasks, or a range for --scale-on such as 2..10
+    /// Number of tasks, or a range such as 2..10 for autoscaling with --scale-on
     #[arg(long, value_parser = replicas)]
     replicas: Option<Replicas>,
-    /// Load that each task should have: cpu=PERCENT, requests=PER_SECOND, or both
+    /// Autoscale to this target load per task: cpu=PERCENT, requests=PER_SECOND, or both
     #[arg(long, value_name = "GOAL")]
     scale_on: Option<String>,
     /// Maximum number of tasks per node (0: unlimited)
@@ -123,19 +123,19 @@ struct ContainerFlags {
 /// clients can set it as well.
 #[derive(Debug, Default, clap::Args)]
 struct ScheduleFlags {
-    /// When the runs of a job start, as a cron expression: '0 3 * * *'; '' removes the schedule
+    /// Run the job on a cron schedule (e.g. '0 3 * * *'). An empty value removes the schedule
     #[arg(long, value_name = "CRON")]
     schedule: Option<String>,
     /// Time zone of the schedule, e.g. Europe/Berlin (default: UTC)
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
-    /// What happens to a run that is due while the last one runs: skip (default), allow or replace
+    /// What to do if a run is due while the previous run is still going: skip (default), allow or replace
     #[arg(long, value_name = "ACTION")]
     schedule_overlap: Option<String>,
-    /// What happens to runs that were due while there was no leader: run (once, default) or skip
+    /// What to do about runs that were missed while the managers were down: run (default; catches up once) or skip
     #[arg(long, value_name = "ACTION")]
     schedule_missed: Option<String>,
-    /// How long a run may take before it fails and is stopped, e.g. 30m; 0s removes the limit
+    /// Stop and fail a run that takes longer than this (e.g. 30m). 0s removes the limit
     #[arg(long, value_name = "DURATION")]
     schedule_timeout: Option<String>,
 }

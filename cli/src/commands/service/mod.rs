@@ -45,7 +45,7 @@ pub(crate) enum Command {
     Ps {
         #[command(flatten)]
         args: PsArgs,
-        /// Services
+        /// Names or IDs of the services
         #[arg(required = true)]
         services: Vec<String>,
     },
@@ -58,15 +58,15 @@ pub(crate) enum Command {
         /// Service or task
         target: String,
     },
-    /// Forward ports of this machine to one task of a service
+    /// Forward local ports to a task of a service
     PortForward(port_forward::Args),
-    /// Run a command in a new task of a service, which gets no traffic and is removed afterwards
+    /// Run a one-off command in a temporary task with the image and settings of a service
     Run(one_off::Args),
-    /// Replace the tasks of services one after the other, with the same image and settings
+    /// Restart one or more services with a rolling update, keeping their image and settings
     Restart {
         #[command(flatten)]
         waiting: WaitFlags,
-        /// Services
+        /// Names or IDs of the services
         #[arg(required = true)]
         services: Vec<String>,
     },
@@ -74,34 +74,34 @@ pub(crate) enum Command {
     Scale(Scale),
     /// Update a service
     Update(Box<update::Args>),
-    /// Show the last specifications of a service, and what changed
+    /// Show the revisions of a service, and what changed in each
     History {
         /// Print a line for each revision: json, or a template: '{{.Name}} {{.ChangedBy}}'
         #[arg(long)]
         format: Option<String>,
-        /// Service
+        /// Name or ID of the service
         service: String,
     },
-    /// Show the last failures of a service, with the end of their logs
+    /// Show the recent task failures of a service, with their last log lines
     Failures(failures::Args),
-    /// Show the schedule of a job and its last runs
+    /// Show the schedule and the recent runs of a job
     Runs(runs::Args),
-    /// Spread the tasks of services over the nodes again, for example after nodes joined
+    /// Spread the tasks of services evenly over the nodes, for example after you add a node
     Rebalance(rebalance::Args),
     /// Revert changes to a service's configuration
     Rollback {
         #[command(flatten)]
         waiting: WaitFlags,
-        /// Revision as `service history` shows it, such as 7 or 7.1 (default: the previous one)
+        /// Revision to roll back to, from `service history`, such as 7 or 7.1 (default: the previous one)
         #[arg(long, value_name = "REVISION")]
         to: Option<String>,
-        /// Service
+        /// Name or ID of the service
         service: String,
     },
     /// Remove one or more services
     #[command(visible_alias = "remove")]
     Rm {
-        /// Services
+        /// Names or IDs of the services
         #[arg(required = true)]
         services: Vec<String>,
     },
@@ -128,7 +128,7 @@ pub(crate) struct Inspect {
     /// Print the information in a human friendly format
     #[arg(long)]
     pretty: bool,
-    /// Services
+    /// Names or IDs of the services
     #[arg(required = true)]
     services: Vec<String>,
 }
@@ -140,7 +140,7 @@ pub(crate) struct Scale {
     #[arg(short, long, num_args = 0..=1, default_missing_value = "true", default_value_t = false,
           require_equals = true, action = clap::ArgAction::Set)]
     detach: bool,
-    /// SERVICE=REPLICAS
+    /// Service and its new number of replicas (e.g. web=5)
     #[arg(required = true, value_name = "SERVICE=REPLICAS")]
     scales: Vec<String>,
 }

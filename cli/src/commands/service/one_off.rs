@@ -33,12 +33,12 @@ pub(crate) struct Args {
     /// Allocate a pseudo-TTY (default: if STDIN and STDOUT are terminals)
     #[arg(short, long)]
     tty: bool,
-    /// Allocate no pseudo-TTY
+    /// Do not allocate a pseudo-TTY
     #[arg(short = 'T', long, conflicts_with = "tty")]
     no_tty: bool,
-    /// Service
+    /// Name or ID of the service
     service: String,
-    /// Command and its arguments; it runs without the entry point of the image
+    /// Command and its arguments. The ENTRYPOINT of the image is not used
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }

@@ -14,12 +14,12 @@ use crate::ui::output::{self, error_text};
 /// Flags of `port-forward`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Address of this machine that accepts connections
+    /// Local address to listen on
     #[arg(long, default_value = "127.0.0.1")]
     address: IpAddr,
     /// Service, task or container
     target: String,
-    /// Port in the container, with the port of this machine if it is another one
+    /// Container port to forward to, optionally with a different local port (e.g. 15432:5432)
     #[arg(required = true, value_name = "[LOCAL:]PORT")]
     ports: Vec<Ports>,
 }

@@ -15,13 +15,13 @@ use crate::ui::progress::{Changed, Interrupted, Operation};
 pub(crate) struct Args {
     #[command(flatten)]
     waiting: WaitFlags,
-    /// All services; also evens out the numbers of tasks on the nodes
+    /// Rebalance all services, and also even out the total number of tasks per node
     #[arg(long, conflicts_with = "services")]
     all: bool,
     /// Only show which tasks would move
     #[arg(long)]
     dry_run: bool,
-    /// Services
+    /// Names or IDs of the services
     #[arg(required_unless_present = "all")]
     services: Vec<String>,
 }

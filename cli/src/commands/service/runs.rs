@@ -11,13 +11,13 @@ use crate::ui::{failure, human, output, table};
 /// Flags of `runs`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Lines from the end of each log that are shown; old logs are removed
+    /// Number of log lines to show for each run. Old runs may no longer have a log
     #[arg(short = 'n', long, default_value_t = 3)]
     tail: u64,
     /// Print a line for each run: json, or a template: '{{.State}}'
     #[arg(long)]
     format: Option<String>,
-    /// Service
+    /// Name or ID of the service
     service: String,
 }
 

@@ -29,13 +29,13 @@ pub(crate) struct Args {
     /// Service image tag
     #[arg(long)]
     image: Option<String>,
-    /// Tasks of a replicated job that run at the same time
+    /// Number of job tasks to run concurrently
     #[arg(long)]
     max_concurrent: Option<u64>,
     /// Force update even if no changes require it
     #[arg(long)]
     force: bool,
-    /// Update even if requests fail on the new version, as with a maintenance page
+    /// Update even if the new version returns HTTP errors, for example to show a maintenance page
     #[arg(long)]
     no_verify: bool,
     /// Rollback to previous specification
@@ -45,7 +45,7 @@ pub(crate) struct Args {
     add: Additions,
     #[command(flatten)]
     remove: Remove,
-    /// Service
+    /// Name or ID of the service
     service: String,
 }
 

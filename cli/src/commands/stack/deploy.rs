@@ -30,36 +30,36 @@ use crate::{builder, credentials};
 pub(crate) struct DocumentFlags {
     #[command(flatten)]
     source: ComposeFlags,
-    /// Remove the services, networks, secrets and configs that the files do not have any more
+    /// Remove services, networks, secrets and configs that are no longer in the Compose file
     #[arg(long)]
     prune: bool,
-    /// When a service gets the image that has its name now: always, or only if the name has changed
+    /// When to look up the current digest of each image: on every deployment, or only when the image name has changed
     #[arg(long, default_value = "always", value_parser = ["always", "changed", "never"], value_name = "WHEN")]
     resolve_image: String,
     /// Send registry authentication details to swarm agents
     #[arg(long)]
     with_registry_auth: bool,
-    /// Stack
+    /// Name of the stack
     stack: String,
 }
 
 /// Flags that `deploy`, `rollback` and `set` share.
 #[derive(Debug, clap::Args)]
 pub(super) struct RevisionFlags {
-    /// Only show what would change
+    /// Show what would change, without changing anything
     #[arg(long)]
     plan: bool,
-    /// Exit as soon as the managers have stored the revision; they deploy it in any case
+    /// Exit immediately instead of waiting for the result. The deployment continues on the managers
     #[arg(short, long, num_args = 0..=1, default_missing_value = "true", default_value_t = false,
           require_equals = true, action = clap::ArgAction::Set)]
     pub(super) detach: bool,
-    /// A line for the history
+    /// Add a note to this revision, shown by `stack history`
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
-    /// Change nothing unless this is the newest revision; 0: the stack has none
+    /// Fail unless this is still the latest revision of the stack. Use 0 for a stack without revisions
     #[arg(long, value_name = "REVISION")]
     expect_revision: Option<u64>,
-    /// How long a service may make no progress (default: 15m, and 6h for a job that runs)
+    /// Fail if a service makes no progress for this long (default: 15m, or 6h for a running job)
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     timeout: Option<Duration>,
 }
@@ -82,16 +82,17 @@ pub(crate) struct DeployFlags {
     document: DocumentFlags,
     #[command(flatten)]
     revision: RevisionFlags,
-    /// Do not ask before something is removed
+    /// Do not prompt for confirmation before removing anything
     #[arg(short, long)]
     yes: bool,
-    /// What follows a failure (default: x-skep.on_failure of the files, or else rollback)
+    /// What to do if the deployment fails (default: x-skep.on_failure in the Compose file, or rollback)
     #[arg(long, value_name = "ACTION")]
     on_failure: Option<AfterFailure>,
-    /// What follows a failure in the five minutes after the deployment (default: x-skep.on_late_failure, or else keep)
+    /// What to do if a service fails within five minutes after the deployment (default: x-skep.on_late_failure in the
+    /// Compose file, or keep)
     #[arg(long, value_name = "ACTION")]
     on_late_failure: Option<AfterFailure>,
-    /// Deploy even if requests fail on the new version, as with a maintenance page
+    /// Deploy even if the new version returns HTTP errors, for example to show a maintenance page
     #[arg(long)]
     no_verify: bool,
 }
@@ -116,15 +117,15 @@ impl From<AfterFailure> for OnFailure {
 /// Flags of `rollback`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RollbackFlags {
-    /// The revision to return to (default: the last good one before the current one)
+    /// Revision to roll back to (default: the last successful revision before the current one)
     #[arg(long, value_name = "REVISION")]
     to: Option<u64>,
-    /// Do not ask before a service loses access to its data
+    /// Do not prompt for confirmation, even if a service would lose access to its data
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
     revision: RevisionFlags,
-    /// Stack
+    /// Name of the stack
     stack: String,
 }
 

@@ -12,16 +12,17 @@ use crate::ui::output::{self, note};
 /// Flags that select the Compose files.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ComposeFlags {
-    /// Compose file; several are merged, and - is STDIN (default: compose.yaml and compose.override.yaml)
+    /// Path to a Compose file, or "-" to read from STDIN. Repeat to merge several files (default: compose.yaml and
+    /// compose.override.yaml)
     #[arg(short = 'c', short_alias = 'f', long = "compose-file", visible_alias = "file", value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// File with variables (default: .env beside the Compose file)
+    /// File with variables for the Compose file (default: .env next to the Compose file)
     #[arg(long = "env-file", value_name = "FILE")]
     env_files: Vec<PathBuf>,
-    /// Profile whose services are included
+    /// Enable the services of a Compose profile, repeatable
     #[arg(long = "profile", value_name = "PROFILE")]
     profiles: Vec<String>,
-    /// Fail if a key of the files has no effect
+    /// Fail if the Compose file has a key that Skep ignores
     #[arg(long)]
     strict: bool,
 }

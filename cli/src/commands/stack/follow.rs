@@ -25,42 +25,46 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_hours(2);
 /// Flags of `follow`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct FollowFlags {
-    /// Branch (default: that of the server)
+    /// Branch to deploy (default: the default branch of the repository)
     #[arg(long, requires = "url")]
     branch: Option<String>,
-    /// Compose file in the repository, or its directory; several files are merged (default: the root)
+    /// Path of the Compose file or its directory in the repository. Repeat to merge several files (default: the root
+    /// directory)
     #[arg(long = "path", value_name = "PATH", requires = "url")]
     paths: Vec<String>,
-    /// Profile whose services are included
+    /// Enable the services of a Compose profile, repeatable
     #[arg(long = "profile", value_name = "PROFILE", requires = "url")]
     profiles: Vec<String>,
-    /// Time between two polls of the branch
+    /// How often to check for new commits
     #[arg(long, value_parser = parse::duration, default_value = "2m", value_name = "DURATION", requires = "url")]
     every: Duration,
-    /// Secret with TOKEN or USER:TOKEN, for a private repository
+    /// Name of a secret with the login for a private repository, as TOKEN or USER:TOKEN
     #[arg(long, value_name = "SECRET", requires = "url")]
     credentials: Option<String>,
-    /// Secret whose lines are added to the .env of each commit
+    /// Name of a secret with NAME=VALUE lines, which are added to the .env file of each commit
     #[arg(long, value_name = "SECRET", requires = "url")]
     variables: Option<String>,
-    /// Remove the services, networks, secrets and configs that a commit does not have any more
+    /// Remove services, networks, secrets and configs that are no longer in the Compose file
     #[arg(long, requires = "url")]
     prune: bool,
-    /// Host name at which the Git server can announce a push
+    /// Serve a webhook at this host name, so that the Git server can report each push immediately
     #[arg(long, value_name = "HOST", requires = "url")]
     webhook: Option<String>,
-    /// Fetch submodules. A commit can then lead the managers to any server, and use the credentials on the same one
+    /// Fetch submodules. Warning: a commit can then make the managers connect to any server, and read other
+    /// repositories on the same server with your credentials
     #[arg(long, requires = "url")]
     submodules: bool,
-    /// Where the service that reads the files may run; its node gets its rights (default: node.role==manager)
+    /// Placement constraint for the Git sync service. Choose trusted nodes, because the node gets the permissions of
+    /// that service (default: node.role==manager)
     #[arg(long = "constraint", value_name = "CONSTRAINT", requires = "url")]
     constraints: Vec<String>,
-    /// Exit without waiting for the deployment of the newest commit
+    /// Exit immediately instead of waiting for the latest commit to be deployed
     #[arg(short, long)]
     detach: bool,
-    /// Stack
+    /// Name of the stack
     stack: String,
-    /// Address of the repository, such as https://git.example.com/shop.git
+    /// URL of the repository, such as https://git.example.com/shop.git. Omit it to resume after a pause, or to retry
+    /// the latest commit
     #[allow(rustdoc::bare_urls, reason = "it is a help text")]
     url: Option<String>,
 }

@@ -39,70 +39,70 @@ pub(crate) enum Command {
     Ps {
         #[command(flatten)]
         args: tasks::PsArgs,
-        /// Stack
+        /// Name of the stack
         stack: String,
     },
     /// List the services of a stack
     Services {
         #[command(flatten)]
         args: ListArgs,
-        /// Stack
+        /// Name of the stack
         stack: String,
     },
     /// Print the logs of all services of a stack
     Logs {
         #[command(flatten)]
         flags: logs::Flags,
-        /// Stack
+        /// Name of the stack
         stack: String,
     },
-    /// Change variables, secrets or configs of a stack as a new revision; without a change, list them
+    /// Change or list the variables, secrets and configs of a stack
     Set(settings::SetFlags),
     /// List the revisions of a stack, with their authors and results
     History {
-        /// Show one revision in full: its changes, why it failed, and its build log
+        /// Show the details of one revision: its changes, failure reason and build log
         #[arg(long, conflicts_with = "format")]
         revision: Option<u64>,
         /// Format output: json, or a template: '{{.Revision}} {{.Result}}'
         #[arg(long)]
         format: Option<String>,
-        /// Stack
+        /// Name of the stack
         stack: String,
     },
-    /// Wait for the deployment of a stack, and exit with its result
+    /// Wait for a deployment to finish, and report its result in the exit code
     Wait {
-        /// The revision to wait for (default: the newest one that was requested)
+        /// Revision to wait for (default: the latest one)
         #[arg(long)]
         revision: Option<u64>,
-        /// Stack
+        /// Name of the stack
         stack: String,
     },
-    /// Return a stack to an earlier revision: its services, networks, secrets and configs
+    /// Roll back the services, networks, secrets and configs of a stack to an earlier revision
     Rollback(deploy::RollbackFlags),
-    /// Deploy each new commit of a Git repository; without an address, end a pause or try the newest commit again
+    /// Deploy each new commit of a Git repository automatically
     Follow(follow::FollowFlags),
     /// Stop deploying new commits until `stack follow` resumes it
     Pause {
-        /// Stack
+        /// Name of the stack
         stack: String,
     },
-    /// Stop following a repository; the stack stays as it is
+    /// Stop following a Git repository. The stack keeps running
     Unfollow {
-        /// Stack
+        /// Name of the stack
         stack: String,
     },
     /// The process of the service that `follow` creates
     #[cfg(target_os = "linux")]
     #[command(name = "follower", hide = true)]
     GitSync { stack: String },
-    /// Remove stacks; their volumes stay
+    /// Remove one or more stacks. Their volumes are kept
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
         /// Exit without waiting until the tasks have stopped
         #[arg(short, long, num_args = 0..=1, default_missing_value = "true", default_value_t = false,
               require_equals = true, action = clap::ArgAction::Set)]
         detach: bool,
-        /// Stacks
+        /// Names of the stacks
         #[arg(required = true)]
         stacks: Vec<String>,
     },

@@ -13,33 +13,33 @@ use crate::ui::table::Table;
 /// Flags of `set`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SetFlags {
-    /// Set a variable; without a value, it gets that of this shell
+    /// Set an environment variable. NAME alone takes the value from your shell
     #[arg(short, long, value_name = "NAME=VALUE")]
     env: Vec<String>,
-    /// Remove a variable
+    /// Remove an environment variable
     #[arg(long, value_name = "NAME")]
     env_rm: Vec<String>,
-    /// Let the files decide about a variable again
+    /// Reset a variable to its value in the Compose file
     #[arg(long, value_name = "NAME")]
     env_reset: Vec<String>,
-    /// Service whose variables change, repeatable (default: all that have the variable)
+    /// Only change the variables of this service, repeatable (default: every service that has the variable)
     #[arg(long = "service", value_name = "SERVICE", value_delimiter = ',')]
     services: Vec<String>,
-    /// Replace the content of a secret; the file - is STDIN
+    /// Replace the content of a secret with a file, or with STDIN if FILE is "-"
     #[arg(long, value_name = "NAME=FILE")]
     secret: Vec<String>,
-    /// Let the files decide about a secret again
+    /// Reset a secret to the content that the Compose file defines
     #[arg(long, value_name = "NAME")]
     secret_reset: Vec<String>,
-    /// Replace the content of a config; the file - is STDIN
+    /// Replace the content of a config with a file, or with STDIN if FILE is "-"
     #[arg(long, value_name = "NAME=FILE")]
     config: Vec<String>,
-    /// Let the files decide about a config again
+    /// Reset a config to the content that the Compose file defines
     #[arg(long, value_name = "NAME")]
     config_reset: Vec<String>,
     #[command(flatten)]
     revision: RevisionFlags,
-    /// Stack
+    /// Name of the stack
     stack: String,
 }
 

@@ -22,13 +22,13 @@ const MIN_PREFIX: usize = 12;
 /// Flags of `status`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// List all problems, instead of those that fit on a screen
+    /// List all problems, even if they don't fit on the screen
     #[arg(short, long)]
     all: bool,
     /// Format output: json, or a template: '{{.Healthy}}'
     #[arg(long)]
     format: Option<String>,
-    /// Node, service, stack, volume, task or network
+    /// Name of a node, service, stack, volume, task or network (default: the whole cluster)
     name: Option<String>,
 }
 

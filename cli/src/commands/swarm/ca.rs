@@ -22,7 +22,7 @@ const MAX_NAMES: usize = 10;
 /// Flags of `ca`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Ca {
-    /// Replace the root CA; without --ca-cert, a new one is created
+    /// Rotate the root CA. Without --ca-cert, a new CA is generated
     #[arg(long)]
     rotate: bool,
     /// Root certificate of the new CA (PEM)

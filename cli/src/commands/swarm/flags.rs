@@ -35,13 +35,14 @@ pub(crate) struct SettingFlags {
     /// Validity period for node certificates, e.g. 2160h
     #[arg(long, value_name = "DURATION")]
     cert_expiry: Option<String>,
-    /// How the traffic of containers travels between nodes (default for a new swarm: encrypted)
+    /// Whether container traffic between nodes is encrypted (default for a new swarm: encrypted)
     #[arg(long, value_name = "MODE")]
     data_path: Option<DataPathFlag>,
     /// Dispatcher heartbeat period, e.g. 5s
     #[arg(long, value_name = "DURATION")]
     dispatcher_heartbeat: Option<String>,
-    /// How long tasks stay on a node whose daemon is gone while its machine is there, e.g. 5m (default 60s)
+    /// How long to wait before replacing the tasks of a node whose machine is reachable but whose daemon is not, e.g.
+    /// 5m (default 60s)
     #[arg(long, value_name = "DURATION")]
     disconnected_timeout: Option<String>,
     /// Number of additional Raft snapshots to retain
@@ -50,7 +51,7 @@ pub(crate) struct SettingFlags {
     /// Number of log entries between Raft snapshots
     #[arg(long)]
     snapshot_interval: Option<u64>,
-    /// Number of ended tasks to keep per slot, 1000 at most; -1 keeps 1000
+    /// Number of stopped tasks to keep per replica, up to 1000. -1 means 1000
     #[arg(long, allow_negative_numbers = true)]
     task_history_limit: Option<i64>,
 }

@@ -51,9 +51,9 @@ pub(crate) enum Command {
     Update(SettingFlags),
     /// Display and rotate the root CA
     Ca(ca::Ca),
-    /// Make a swarm again from a backup, with this node as its first manager
+    /// Restore a swarm from a backup, with this node as its first manager
     Restore(backup::Restore),
-    /// Give up this manager's state, and become a worker of the swarm that has replaced it
+    /// Discard the state of this old manager, and join the restored swarm as a worker
     Follow,
 }
 
@@ -62,7 +62,7 @@ pub(crate) enum Command {
 pub(crate) struct Init {
     #[command(flatten)]
     addresses: AddressFlags,
-    /// Port number to use for data path traffic (1024 - 49151); encrypted traffic uses the next one
+    /// Port number to use for data path traffic (1024 - 49151). Encrypted traffic uses this port plus one
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     data_path_port: u32,
     /// Default address pool in CIDR format, repeatable
@@ -78,7 +78,8 @@ pub(crate) struct Init {
     settings: SettingFlags,
     #[command(flatten)]
     binary: BinaryFlags,
-    /// Install Skep on this server if it is missing, create the swarm there, and select a context for it
+    /// Create the swarm on this server over SSH. Installs Skep there if needed, and switches to a context for the
+    /// server
     #[arg(value_name = "ssh://root@SERVER", value_parser = ServerAddress::parse)]
     pub(crate) server: Option<ServerAddress>,
 }

@@ -14,13 +14,13 @@ use crate::ui::style::Tone;
 /// Flags of `skep events`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct EventsArgs {
-    /// Provide filter values, name=value, repeatable: type=service, event=create or service=web
+    /// Filter the events, repeatable (e.g. type=service, event=create or service=web)
     #[arg(short, long = "filter", value_name = "FILTER")]
     filters: Vec<String>,
-    /// Show all events created since a time or an age, e.g. 10m
+    /// Show all events created since a timestamp or relative time (e.g. 10m)
     #[arg(long, default_value = "")]
     since: String,
-    /// Stream events until a time or an age
+    /// Stream events until a timestamp or relative time
     #[arg(long, default_value = "")]
     until: String,
     /// Format output: 'json' or a template

@@ -17,12 +17,12 @@ use crate::ui::output;
 pub(crate) use events::{EventsArgs, events};
 pub(crate) use info::{FormatArgs, info, version};
 
-/// Manage the node: its disk space and its connections
+/// Show disk usage, events and information, and remove unused data
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Show disk usage
     Df {
-        /// On a manager, show another node: node=NAME
+        /// Show the disk usage of another node: node=NAME. Works only on a manager
         #[arg(long = "filter", value_name = "FILTER")]
         filters: Vec<String>,
         /// Show each image, container and volume

@@ -33,20 +33,20 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Flags of `upgrade`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The new binary, or the .tar.gz of a release; repeat it for machines of another architecture [default: this
+    /// New binary, or the .tar.gz file of a release. Repeat it for each CPU architecture in the cluster [default: this
     /// binary]
     #[arg(long, value_name = "FILE")]
     to: Vec<PathBuf>,
-    /// Only this node, by name or ID, repeatable
+    /// Only upgrade this node, by name or ID, repeatable
     #[arg(long = "node", value_name = "NODE")]
     nodes: Vec<String>,
-    /// Only show which nodes have another binary
+    /// Only show which nodes would be upgraded
     #[arg(long)]
     plan: bool,
     /// Format of the plan: table, json, or a template: '{{.Node}}'
     #[arg(long, requires = "plan")]
     format: Option<String>,
-    /// How long a node may take to come back
+    /// How long to wait for each node to come back
     #[arg(long, value_name = "DURATION", default_value = "5m")]
     timeout: String,
 }

@@ -33,25 +33,25 @@ pub(crate) enum Command {
         #[arg(default_value = "")]
         name: String,
     },
-    /// Continue with the newest copy of a volume that is missing, or whose node is down
+    /// Recover a lost volume from its newest copy or backup
     Recover(recover::Args),
-    /// Move a volume to another node; its services stop only for the last changes
+    /// Move a volume to another node. Its services stop only while the last changes are copied
     Move(moves::Args),
     /// List volumes
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         list: ListArgs,
-        /// On a manager: list the volumes of all nodes, such as n2/data, and also their earlier copies
+        /// List the volumes of all nodes as NODE/NAME, including old copies. Works only on a manager
         #[arg(short, long)]
         all: bool,
     },
-    /// Display detailed information on one or more volumes; on a manager, with all their copies
+    /// Display detailed information on one or more volumes. A manager also lists their copies
     Inspect {
         /// Format output: 'json' or a template
         #[arg(short, long)]
         format: Option<String>,
-        /// Volumes; one of another node is called n2/data
+        /// Names of the volumes. Use NODE/NAME for a volume on another node
         #[arg(required = true)]
         volumes: Vec<String>,
     },
@@ -61,13 +61,14 @@ pub(crate) enum Command {
         /// Do not error if the volume does not exist
         #[arg(short, long)]
         force: bool,
-        /// Volumes; one of another node is called n2/data. For a missing one, its tasks start with an empty volume
+        /// Names of the volumes. Use NODE/NAME for a volume on another node. If you remove a missing volume, its tasks
+        /// start with an empty one
         #[arg(required = true)]
         volumes: Vec<String>,
     },
     /// Remove unused volumes
     Prune {
-        /// Also remove volumes that have a name, except those of existing services and stacks
+        /// Also remove named volumes, unless they belong to an existing service or stack
         #[arg(short, long)]
         all: bool,
         /// Do not prompt for confirmation

@@ -10,21 +10,21 @@ use crate::ui::output::{line, note};
 /// Flags of `move`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Copy nothing, and use the data that the node has under this name: after a restore, or the loss of a node
+    /// Do not copy anything. Use the volume of the same name that is already on NODE, for example after a restore
     #[arg(long)]
     adopt: bool,
-    /// With --adopt: also use a copy that may be older than the volume's data
+    /// With --adopt, use the volume on NODE even if its data may be out of date
     #[arg(short, long, requires = "adopt")]
     force: bool,
-    /// End the move that is in progress; the volume stays on its node
+    /// Cancel the move in progress. The volume stays on its current node
     #[arg(long, conflicts_with_all = ["adopt", "detach", "node"])]
     cancel: bool,
-    /// Exit immediately instead of waiting; the same command without this flag shows the progress
+    /// Exit immediately instead of waiting. To see the progress later, repeat the command without this flag
     #[arg(short, long)]
     detach: bool,
-    /// Volume; those that its services mount too move with it
+    /// Volume to move. Other volumes of the same services move with it
     volume: String,
-    /// Node that gets the volume
+    /// Node to move the volume to
     #[arg(required_unless_present = "cancel")]
     node: Option<String>,
 }

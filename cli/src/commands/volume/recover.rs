@@ -12,21 +12,21 @@ use crate::ui::prompt;
 /// Flags of `recover`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Volume; the other lost volumes of its services are recovered with it
+    /// Volume that is missing, or whose node is down. Other lost volumes of the same services are recovered too
     volume: String,
-    /// Node that gets the volume (default: the one with the newest copy, or one that can run its services)
+    /// Node to recover the volume on (default: the node with the newest copy, or any node that can run its services)
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
-    /// Look for backups in this directory or s3://BUCKET/PATH, instead of that of the volume's own schedule
+    /// Look for backups in this directory or s3://BUCKET/PATH, instead of the volume's own repository
     #[arg(long, value_name = "TARGET")]
     repository: Option<String>,
-    /// Read that repository's password from a file (default: $RESTIC_PASSWORD, or a prompt)
+    /// Read the password of --repository from a file (default: $RESTIC_PASSWORD, or a prompt)
     #[arg(long, value_name = "FILE", requires = "repository")]
     password_file: Option<PathBuf>,
-    /// Use this snapshot instead of the newest copy of its volume, repeatable
+    /// Use this snapshot instead of the newest copy. Repeat it for several volumes
     #[arg(long, value_name = "ID")]
     snapshot: Vec<String>,
-    /// Only show the copy and its age
+    /// Only show which copy would be used, and how old it is
     #[arg(long)]
     dry_run: bool,
     /// Do not prompt for confirmation

@@ -39,16 +39,17 @@ pub(crate) enum Metric {
 /// Flags of the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub(crate) struct View {
-    /// Print one line for each of these (default: container; service with --history, and in the interactive top)
+    /// Group the usage by container, service or node (default: service with --history and in the interactive view,
+    /// otherwise container)
     #[arg(long, value_enum, help_heading = "Options without a container")]
     pub(super) by: Option<Group>,
-    /// Sort by the highest value, or by name
+    /// Column to sort by. Numbers are sorted from highest to lowest
     #[arg(long, value_enum, default_value_t, help_heading = "Options without a container")]
     pub(super) sort: Order,
     /// Print the first result and exit
     #[arg(long)]
     pub(super) no_stream: bool,
-    /// Show the past instead: the minimum, average and maximum with a graph
+    /// Show past usage as a graph, with its minimum, average and maximum
     #[arg(
         long,
         value_enum,
@@ -59,10 +60,10 @@ pub(crate) struct View {
         help_heading = "Options without a container"
     )]
     pub(super) history: Option<Metric>,
-    /// How far --history reaches back: up to 30d for services and nodes (default: 1h)
+    /// Time range of --history, up to 30d for services and nodes (default: 1h)
     #[arg(long, value_name = "DURATION", value_parser = parse::long_duration, requires = "history", help_heading = "Options without a container")]
     pub(super) since: Option<Duration>,
-    /// Format output: 'json' or a template; prints one result
+    /// Print one result and exit, formatted as 'json' or with a template
     #[arg(long)]
     pub(super) format: Option<String>,
 }

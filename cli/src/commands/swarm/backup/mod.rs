@@ -28,14 +28,14 @@ const AGE_HEADER: &[u8] = b"age-encryption.org/";
 /// Flags of `swarm restore`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Restore {
-    /// Repository of `skep backup`: a directory on the node, or s3://BUCKET/PATH with $AWS_…. Or `-`, to read the
-    /// backup file of an earlier version from `age --decrypt FILE`
+    /// Backup repository: a directory on the node, or s3://BUCKET/PATH with credentials in the AWS_… variables. For a
+    /// backup file of an earlier Skep version, use "-" and pipe in `age --decrypt FILE`
     #[arg(value_name = "TARGET", value_hint = clap::ValueHint::DirPath)]
     target: String,
-    /// Snapshot of the state, as `skep backup ls --repository TARGET` lists it (default: the newest one)
+    /// Snapshot to restore, from `skep backup ls --repository TARGET` (default: the latest one)
     #[arg(long, value_name = "ID")]
     snapshot: Option<String>,
-    /// Recover the volumes of lost nodes without a prompt
+    /// Recover the volumes of lost nodes without prompting
     #[arg(short, long)]
     yes: bool,
     /// Read the repository's password from a file (default: $RESTIC_PASSWORD, or a prompt)
@@ -46,7 +46,7 @@ pub(crate) struct Restore {
     /// Remove this node from the restored swarm, repeatable
     #[arg(long, value_name = "NODE")]
     without: Vec<String>,
-    /// Admit this node although it was removed after the backup, repeatable
+    /// Let this node rejoin even though it was removed after the backup, repeatable
     #[arg(long, value_name = "NODE")]
     with: Vec<String>,
 }
