@@ -202,7 +202,7 @@ pub trait Cluster: Send + Sync + 'static {
     /// Creates a swarm with the state of a backup and this node as its only manager.
     fn restore(&self, request: Restore) -> BoxFuture<'_, Result<Restored, ApiError>>;
 
-    /// Stops this manager, so that its node becomes a worker of the swarm that has replaced this one.
+    /// Stops this old manager, so that its node joins the restored swarm as a worker.
     fn follow_successor(&self) -> Result<(), ApiError>;
 
     /// Joins a swarm. Returns when the node is a member, or when joining has failed.

@@ -57,7 +57,7 @@ pub(crate) async fn update(
     Ok(StatusCode::OK)
 }
 
-/// Says what a drain of a node would do.
+/// Shows what draining a node would do, without draining it.
 #[cfg_attr(test, utoipa::path(
     get, path = "/nodes/{id}/drain", operation_id = "NodeDrainForecast",
     params(ForecastQuery),
@@ -104,7 +104,7 @@ pub(crate) async fn drain(
     Ok(SortedJson(moves))
 }
 
-/// Lets drains of a node follow the update order of each service again.
+/// Resets the drain order of a node, so that a drain follows the update order of each service.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/nodes/{id}/drain-order", operation_id = "NodeResetDrainOrder",
     responses((status = 200, description = "The availability of the node is unchanged.")),

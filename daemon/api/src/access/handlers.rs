@@ -24,7 +24,7 @@ use crate::{ApiError, Swarm};
 const DEFAULT_LIFETIME: Duration = Duration::from_hours(90 * 24);
 const MAX_LIFETIME: Duration = Duration::from_hours(3660 * 24);
 
-/// Tells callers who they are, and what they may do.
+/// Returns the name and permissions of the caller.
 #[cfg_attr(test, utoipa::path(
     get, path = "/whoami", operation_id = "Whoami",
     responses((status = 200, description = "The caller.", body = CallerIdentity)),
@@ -39,7 +39,7 @@ pub(crate) async fn whoami(swarm: Swarm) -> Json<CallerIdentity> {
     })
 }
 
-/// Lists the tokens, without their texts.
+/// Lists the tokens, without their secret values.
 #[cfg_attr(test, utoipa::path(
     get, path = "/tokens", operation_id = "TokenList",
     responses((status = 200, description = "The tokens, by name.", body = Vec<TokenSummary>)),
@@ -96,7 +96,7 @@ pub(crate) async fn create_token(
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-/// Revokes a token, and ends its open streams.
+/// Revokes a token, and closes its open streams.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/tokens/{name}", operation_id = "TokenRevoke",
     responses((status = 204, description = "No manager accepts the token any more.")),
@@ -106,7 +106,7 @@ pub(crate) async fn revoke_token(swarm: Swarm, Path(reference): Path) -> Result<
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lists what administrators have granted to stacks.
+/// Lists the grants of stacks.
 #[cfg_attr(test, utoipa::path(
     get, path = "/grants", operation_id = "GrantList",
     responses((status = 200, description = "The grants, by the name of the stack.", body = BTreeMap<String, GrantSet>)),
@@ -143,7 +143,7 @@ pub(crate) async fn change_grants(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lists the quotas of stacks, with their use.
+/// Lists the quotas of stacks, with their current usage.
 #[cfg_attr(test, utoipa::path(
     get, path = "/quotas", operation_id = "QuotaList",
     responses((status = 200, description = "The quotas, by stack.", body = Vec<QuotaSummary>)),
@@ -191,7 +191,7 @@ pub(crate) async fn change_quotas(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lists who has changed what, and the requests that were refused.
+/// Returns the audit log: who changed what, and which requests were denied.
 #[cfg_attr(test, utoipa::path(
     get, path = "/audit", operation_id = "AuditList", params(AuditQuery),
     responses((status = 200, description = "The entries, the oldest first.", body = Vec<AuditRecord>)),

@@ -178,27 +178,73 @@ fn page() -> String {
 
 <!-- Generated from daemon/api/src/routes/table.rs by `INSTA_UPDATE=always cargo test -p skep-api --lib reference`. -->
 
-Each node serves the [Docker Engine API](https://docs.docker.com/reference/api/engine/), versions {MIN_VERSION} to {MAX_VERSION}, and some routes of
-its own. A path may begin with a version, such as `/v{MAX_VERSION}`. An error has the body `{{\"message\": \"…\"}}`.
+Every node serves the [Docker Engine API](https://docs.docker.com/reference/api/engine/), versions {MIN_VERSION} to {MAX_VERSION}, so
+Docker's SDKs and tools work with Skep. Skep adds its own routes for features such as stacks, tokens and backups. This
+page shows how to call the API, and lists all routes with the permissions that they need.
 
-**Access** is the role or right that a [token](../guides/access.md) needs, for the stack of the object unless it says *all stacks*. Lists
-have only the objects of the token's stacks. A client of the node's socket, or with a client certificate, needs no token.
+## Call the API on a node
 
-**Answered by** says where a manager sends a request. A container or volume of another node can be named `NODE/NAME`. A worker
-answers only for itself.
+On a node, use the socket `/run/skep/skep.sock`. You don't need a token there: access to the socket gives full control.
+The host name in the URL does not matter.
+
+```sh
+# List the services, as with Docker
+curl --unix-socket /run/skep/skep.sock http://skep/services
+
+# List the problems that `skep status` shows
+curl --unix-socket /run/skep/skep.sock http://skep/conditions
+```
+
+You can put an API version before any path, as in `/v{MAX_VERSION}/services`. A request that fails returns an error status
+and a body of the form `{{\"message\": \"…\"}}`.
+
+## Call the API from another machine
+
+First [open the TLS port](../guides/access.md) of a manager. Then create a token, and save the cluster's root
+certificate:
+
+```sh
+skep token create ci --role deploy --stack shop
+skep info --format '{{{{.Swarm.Cluster.TLSInfo.TrustRoot}}}}' > ca.pem
+```
+
+Send the token as a bearer token. In these examples, it is in the variable `SKEP_TOKEN`:
+
+```sh
+# Show the revisions of the stack shop, and the progress of its deployment
+curl --cacert ca.pem --header \"Authorization: Bearer $SKEP_TOKEN\" \\
+  https://manager.example.com:2376/stacks/shop
+
+# Show the revisions of one of its services
+curl --cacert ca.pem --header \"Authorization: Bearer $SKEP_TOKEN\" \\
+  https://manager.example.com:2376/services/shop_web/history
+```
+
+A client with a TLS client certificate needs no token.
+
+## How to read the tables
+
+**Access** is the role or right that a [token](../guides/access.md) needs. A token that is limited to some stacks can
+use a route only for the objects of those stacks, and sees only those objects in lists. Routes marked *all stacks* need
+a token without this limit. *Git sync* means that the stack's Git sync service can call the route too.
+
+**Answered by** is the node that handles the request. *This node* is the node that you are connected to. A manager
+forwards the other requests for you, and accepts names such as `n2/data` for a container or volume on another node.
+A worker never forwards requests.
 
 ## Skep's own routes
 
-[openapi.json](openapi.json) describes their parameters, bodies and answers.
+[openapi.json](openapi.json) describes the parameters, request bodies and responses of these routes.
 
-| route | access | answered by | purpose |
+| Route | Access | Answered by | Description |
 |---|---|---|---|
 {own}
 ## Docker's routes
 
-Skep has no plugins: their list is empty, and their other routes return an error.
+Docker's documentation describes these routes, and [the compatibility page](../compatibility.md) lists the differences.
+Skep does not support plugins: `GET /plugins` returns an empty list, and the other plugin routes return an error.
 
-| route | access | answered by |
+| Route | Access | Answered by |
 |---|---|---|
 {of_docker}"
     )

@@ -24,8 +24,7 @@ use crate::{ApiError, Images, Swarm, convert};
 const NAME: &str = "skep-page";
 const PORT: u16 = 8080;
 
-/// Creates the service `skep-page`, which serves the dashboard under a host name. If it exists, it gets this name and
-/// new tasks.
+/// Publishes the dashboard at a host name, as the service `skep-page`. An existing service is updated and restarted.
 #[cfg_attr(test, utoipa::path(
     post, path = "/page", operation_id = "DashboardPublish", request_body = DashboardRequest,
     responses((status = 200, description = "The service is stored. Its progress tells when the dashboard answers.", body = DashboardService)),

@@ -23,7 +23,7 @@ pub(crate) async fn list(swarm: Swarm) -> Result<Json<Vec<HttpRoute>>, ApiError>
     Ok(Json(list.routes.into_iter().map(route_out).collect()))
 }
 
-/// Returns the certificate of the CA for names that no public CA signs. It is created with the first such name.
+/// Returns the certificate of the local CA, which is created for the first local host name, such as `shop.test`.
 #[cfg_attr(test, utoipa::path(
     get, path = "/routes/ca", operation_id = "RouteCa",
     responses((status = 200, description = "The certificate.", body = LocalCa)),
@@ -37,7 +37,7 @@ pub(crate) async fn local_ca(swarm: Swarm) -> Result<Json<LocalCa>, ApiError> {
     Ok(Json(LocalCa { certificate }))
 }
 
-/// Returns the settings of all routes.
+/// Returns the router settings.
 #[cfg_attr(test, utoipa::path(
     get, path = "/routes/settings", operation_id = "RouteSettings",
     responses((status = 200, description = "The settings, without keys.", body = RouteSettings)),
@@ -60,7 +60,7 @@ pub(crate) async fn settings(swarm: Swarm) -> Result<Json<RouteSettings>, ApiErr
     }))
 }
 
-/// Changes settings of all routes. With another ACME directory, all names get new certificates.
+/// Changes the router settings. If the ACME directory changes, all host names get new certificates.
 #[cfg_attr(test, utoipa::path(
     post, path = "/routes/settings", operation_id = "RouteSettingsUpdate", request_body = RouteSettings,
     responses((status = 204, description = "The settings are stored.")),
@@ -88,7 +88,7 @@ pub(crate) async fn update_settings(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Orders a certificate for a host name now, if the limits of the CA allow that.
+/// Requests a certificate for a host name now, if the rate limits of the CA allow it.
 #[cfg_attr(test, utoipa::path(
     post, path = "/routes/{name}/renew", operation_id = "RouteRenew",
     responses((status = 202, description = "The order begins. The list of routes shows its result.")),

@@ -169,7 +169,7 @@ pub(crate) async fn inspect(
     Ok(SortedJson(convert::service::service_out(&service, &networks, params.flag("insertDefaults"), None)))
 }
 
-/// Tells how far the tasks of a service match its spec.
+/// Returns the progress of a service towards its desired state.
 ///
 /// Clients poll it while they wait for a service.
 #[cfg_attr(test, utoipa::path(
@@ -182,7 +182,7 @@ pub(crate) async fn progress(swarm: Swarm, Path(reference): Path) -> Result<Sort
     Ok(SortedJson(convert::service::progress_out(&progress)))
 }
 
-/// Lists the specs that a service has and had.
+/// Lists the current and previous revisions of a service.
 #[cfg_attr(test, utoipa::path(
     get, path = "/services/{id}/history", operation_id = "ServiceHistory",
     responses((status = 200, description = "The revisions, the newest first.", body = Vec<Revision>)),
@@ -194,7 +194,7 @@ pub(crate) async fn history(swarm: Swarm, Path(reference): Path) -> Result<Sorte
     Ok(SortedJson(revisions))
 }
 
-/// Lists the runs of a job with a schedule.
+/// Lists the runs of a scheduled job.
 #[cfg_attr(test, utoipa::path(
     get, path = "/services/{id}/runs", operation_id = "ServiceRuns",
     responses((status = 200, description = "The schedule and the runs.", body = JobRuns)),
@@ -204,7 +204,7 @@ pub(crate) async fn runs(swarm: Swarm, Path(reference): Path) -> Result<SortedJs
     Ok(SortedJson(convert::job_runs::out(&service)))
 }
 
-/// Spreads the tasks of a service over the nodes again.
+/// Spreads the tasks of a service evenly over the nodes.
 #[cfg_attr(test, utoipa::path(
     post, path = "/services/{id}/rebalance", operation_id = "ServiceRebalance",
     params(RebalanceQuery),
@@ -221,7 +221,7 @@ pub(crate) async fn rebalance(
     Ok(SortedJson(Rebalance { moves: answer.moves.into_iter().map(move_out).collect(), reason: answer.reason }))
 }
 
-/// Spreads the tasks of all services again, so that the nodes also get about equal numbers of tasks.
+/// Rebalances all services, and evens out the total number of tasks per node.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/rebalance", operation_id = "SwarmRebalance",
     params(RebalanceQuery),
@@ -290,7 +290,7 @@ pub(crate) async fn update(
     Ok(with_warning(SortedJson(Updated { warnings, revision: response.revision + 1 }), warning.as_deref()))
 }
 
-/// Replaces the tasks of a service by its update policy, with the same image.
+/// Restarts a service with a rolling update, and keeps its image.
 #[cfg_attr(test, utoipa::path(
     post, path = "/services/{id}/restart", operation_id = "ServiceRestart",
     params(("version" = u64, Query, description = "The version of the service, as for an update.")),

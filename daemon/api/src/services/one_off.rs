@@ -26,7 +26,7 @@ const RUNNING_INTERVAL: Duration = Duration::from_secs(1);
 /// Several renewals may fail before the lease expires.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(LEASE.as_secs() / 6);
 
-/// Starts a task for one command, which the client runs with `exec`.
+/// Starts a one-off task, in which the client then runs a command with `exec`.
 ///
 /// The task has the image, variables, files, mounts and networks of the service, and gets no traffic. It is removed
 /// when the client closes the connection.

@@ -54,7 +54,7 @@ pub(crate) async fn inspect(swarm: Swarm, Path(reference): Path) -> Result<Sorte
     Ok(SortedJson(convert::stack_out(stack)))
 }
 
-/// Stores a revision of a stack, which the managers then deploy, or only returns its plan.
+/// Starts deploying a new revision of a stack, or only returns the plan.
 ///
 /// The managers validate the whole document before they change anything. The body may have 32 MiB.
 #[cfg_attr(test, utoipa::path(
@@ -173,7 +173,7 @@ fn keep_build(spec: &mut v1::ServiceSpec, before: Option<&v1::ServiceSpec>) -> O
     Some("its image is built from the commit first".to_owned())
 }
 
-/// Lists the variables, secrets and configs of a stack, with the files of its project. It has no data of secrets.
+/// Lists the variables, secrets, configs and project files of a stack. The values of secrets are not included.
 #[cfg_attr(test, utoipa::path(
     get, path = "/stacks/{name}/settings", operation_id = "StackSettings",
     responses((status = 200, description = "The settings.", body = StackSettings)),
@@ -183,7 +183,7 @@ pub(crate) async fn settings(swarm: Swarm, Path(reference): Path) -> Result<Sort
     Ok(SortedJson(convert::stack_settings_out(found.into_inner())))
 }
 
-/// Changes variables, secrets and configs of a stack as one revision, or only returns the plan for that.
+/// Changes variables, secrets and configs of a stack in one revision, or only returns the plan.
 ///
 /// Later commits and projects keep the new values.
 #[cfg_attr(test, utoipa::path(
@@ -206,7 +206,7 @@ pub(crate) async fn set(
     send(&swarm, request).await.map(SortedJson)
 }
 
-/// Deploys the content of an earlier revision as a new one, or only returns the plan for that.
+/// Rolls a stack back by deploying an earlier revision as a new one, or only returns the plan.
 #[cfg_attr(test, utoipa::path(
     post, path = "/stacks/{name}/rollback", operation_id = "StackRollback",
     request_body = RollbackRequest,
@@ -235,7 +235,7 @@ async fn send(swarm: &Swarm, request: v1::DeployStackRequest) -> Result<DeployAn
     Ok(convert::answer_out(swarm.retry_during_removal(call).await?.into_inner()))
 }
 
-/// Starts the removal of a stack, which the managers complete. Its volumes stay.
+/// Starts removing a stack in the background. Its volumes are kept.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/stacks/{name}", operation_id = "StackRemove",
     responses((status = 200, description = "The objects that are removed, and those that stay.", body = StackRemoval)),

@@ -36,7 +36,7 @@ const CHECKOUT_TIMEOUT: Duration = Duration::from_mins(15);
 /// The largest commit: twice the files of Linux. The Git sync service stores it, and no quota counts it.
 const MAX_SIZE: Size = Size { entries: 200_000, bytes: 1 << 30 };
 
-/// Lets a stack follow a repository, or ends a pause. The newest commit is then deployed, also if it has failed before.
+/// Starts or resumes Git sync for a stack. The latest commit is then deployed, even if it failed before.
 ///
 /// The request is refused unless the Git server has the branch.
 #[cfg_attr(test, utoipa::path(
@@ -59,7 +59,7 @@ pub(crate) async fn follow(
     Ok(SortedJson(FollowAnswer { webhook_secret: send(&swarm, request).await?.webhook_secret }))
 }
 
-/// Pauses the following: commits are still found, but not deployed. A deployment in progress continues.
+/// Pauses Git sync. New commits are still detected, but not deployed. A deployment in progress continues.
 #[cfg_attr(test, utoipa::path(
     post, path = "/stacks/{name}/source/pause", operation_id = "StackPause",
     responses((status = 204, description = "The following is paused.")),
@@ -68,7 +68,7 @@ pub(crate) async fn pause(swarm: Swarm, Path(stack): Path) -> Result<StatusCode,
     change(&swarm, &stack, Kind::Pause(true)).await.map(|_| StatusCode::NO_CONTENT)
 }
 
-/// Fetches what the Git sync service would get with some settings, so that a client can show a plan. Changes nothing.
+/// Fetches the files that Git sync would deploy with the given settings, so that a client can show a plan.
 #[cfg_attr(test, utoipa::path(
     post, path = "/stacks/{name}/source/preview", operation_id = "StackSourcePreview",
     request_body = PreviewRequest,
@@ -101,7 +101,7 @@ pub(crate) async fn preview(
     Ok(Body::from_stream(head.chain(archive)).into_response())
 }
 
-/// Ends the following. The stack stays as it is.
+/// Stops Git sync for a stack. The stack keeps running.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/stacks/{name}/source", operation_id = "StackUnfollow",
     responses((status = 204, description = "The stack follows no repository any more.")),
@@ -126,7 +126,7 @@ pub(crate) async fn poll(swarm: Swarm, Path(stack): Path) -> Result<SortedJson<G
     Ok(SortedJson(GitSyncOrder { attempt, commit, variables, settings, pause: pause_ns.unsigned_abs() }))
 }
 
-/// Fetches the commit of an attempt for the Git sync service.
+/// Fetches the files of the commit that the Git sync service is deploying.
 #[cfg_attr(test, utoipa::path(
     get, path = "/stacks/{name}/source/files", operation_id = "StackSourceFiles", params(SourceFilesQuery),
     responses((status = 200, description = "A tar archive with the files.")),
@@ -163,7 +163,7 @@ async fn fetch(builder: &Builder, access: &SourceAccess) -> Result<(Commit, Read
     Ok((commit, ReaderStream::with_capacity(tokio::fs::File::from_std(archive), CHUNK_BYTES)))
 }
 
-/// Stores why the Git sync service has got no revision for a commit.
+/// Records why the Git sync service could not deploy a commit.
 #[cfg_attr(test, utoipa::path(
     post, path = "/stacks/{name}/source/refusal", operation_id = "StackSourceRefusal",
     request_body = GitSyncRefusal,

@@ -53,7 +53,7 @@ pub(super) fn restore_in(params: &Params) -> Result<Restore, ApiError> {
     })
 }
 
-/// Stops this manager, so that its node becomes a worker of the swarm that has replaced this one.
+/// Stops this old manager, so that its node joins the restored swarm as a worker.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/follow", operation_id = "SwarmFollow",
     responses((status = 200, description = "The manager stops.")),

@@ -15,7 +15,7 @@ use crate::{ApiError, Swarm};
 /// Changes that follow each other more closely cause one line.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Sends a line when an object of the swarm has changed, tasks included, and one each second otherwise.
+/// Streams a line whenever a task or another swarm object changes, and a line every second while nothing changes.
 #[cfg_attr(test, utoipa::path(
     get, path = "/swarm/changes", operation_id = "SwarmChanges",
     responses((status = 200, description = "One JSON text on each line, while the node is a manager.", body = StateSignal)),

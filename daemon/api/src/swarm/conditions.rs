@@ -10,7 +10,7 @@ use crate::protocol::clock::rfc3339;
 use crate::protocol::params::{Params, Path};
 use crate::{ApiError, Swarm};
 
-/// Lists what is wrong in the swarm, causes first. A manager answers this also without a quorum.
+/// Lists the problems of the swarm, root causes first. Works even if the managers have lost their quorum.
 #[cfg_attr(test, utoipa::path(
     get, path = "/conditions", operation_id = "ConditionList",
     params(HealthQuery),
@@ -47,7 +47,7 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Json<HealthRepo
     }))
 }
 
-/// Lists the last failures of a service with the end of their logs. A service that was removed is found by its name.
+/// Lists the recent task failures of a service, with their last log lines. For a removed service, use its name.
 #[cfg_attr(test, utoipa::path(
     get, path = "/services/{id}/failures", operation_id = "ServiceFailures",
     responses((status = 200, description = "At most ten failures, the newest first.", body = Vec<TaskFailure>)),

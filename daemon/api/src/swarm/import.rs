@@ -53,7 +53,7 @@ pub enum Reason {
     Value(#[from] convert::Error),
 }
 
-/// Creates a swarm with the objects of another one.
+/// Creates a swarm from the objects of another swarm. `skep migrate` uses this route.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/import", operation_id = "SwarmImport",
     request_body = ImportRequest,

@@ -124,7 +124,7 @@ pub(crate) async fn update(
     Ok(StatusCode::OK)
 }
 
-/// Changes settings of the swarm that Docker lacks.
+/// Changes the swarm settings that Docker's API has no field for.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/settings", operation_id = "SwarmSettings",
     request_body = SwarmSettings,

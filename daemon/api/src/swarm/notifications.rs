@@ -12,7 +12,7 @@ use crate::protocol::clock::rfc3339;
 use crate::protocol::params::Path;
 use crate::{ApiError, Swarm};
 
-/// Lists the targets of notifications, without their addresses.
+/// Lists the notification targets, without their URLs.
 #[cfg_attr(test, utoipa::path(
     get, path = "/notifications", operation_id = "NotificationTargetList",
     responses((status = 200, description = "The targets, by name.", body = Vec<NotificationTarget>)),
@@ -22,7 +22,7 @@ pub(crate) async fn list(swarm: Swarm) -> Result<Json<Vec<NotificationTarget>>, 
     Ok(Json(views.targets.into_iter().map(target_out).collect()))
 }
 
-/// Adds a target for messages about conditions and failed deployments.
+/// Adds a target for notifications about problems and failed deployments.
 #[cfg_attr(test, utoipa::path(
     post, path = "/notifications", operation_id = "NotificationTargetAdd", request_body = NewNotificationTarget,
     responses((status = 204, description = "The target is stored. Nothing was sent to it yet.")),
@@ -50,7 +50,7 @@ pub(crate) async fn add(swarm: Swarm, JsonBody(new): JsonBody<NewNotificationTar
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Removes a target, and the messages that wait for it.
+/// Removes a notification target and its queued messages.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/notifications/{name}", operation_id = "NotificationTargetRemove",
     responses((status = 204, description = "The target is removed.")),
@@ -61,7 +61,7 @@ pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<Status
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lets the leader send a message to a target.
+/// Sends a test message to a notification target.
 #[cfg_attr(test, utoipa::path(
     post, path = "/notifications/{name}/test", operation_id = "NotificationTargetTest",
     responses((status = 204, description = "The target has accepted the message.")),

@@ -11,7 +11,7 @@ use crate::backends::NodeInfo;
 use crate::protocol::query::take_filter;
 use crate::{ApiError, Swarm};
 
-/// Measures the paths from this node to the nodes with which it shares an overlay network.
+/// Tests the connections from this node to each node that shares an overlay network with it.
 #[cfg_attr(test, utoipa::path(
     get, path = "/paths", operation_id = "PathMeasure",
     responses((status = 200, description = "One element for each node.", body = Vec<MeasuredPath>)),
@@ -27,7 +27,7 @@ pub(crate) async fn measure(
     Ok(Json(node.measure_paths().await?))
 }
 
-/// Measures the paths between the nodes, and says what blocks them.
+/// Tests the connections between the nodes, and reports what blocks them.
 #[cfg_attr(test, utoipa::path(
     get, path = "/swarm/paths", operation_id = "SwarmPaths",
     params(skep_model::paths::PathsQuery),

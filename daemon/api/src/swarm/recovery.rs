@@ -40,7 +40,7 @@ pub(crate) async fn inspect(swarm: Swarm, backend: Backend) -> StatusAnswer {
     answer(&swarm, backend, None).await
 }
 
-/// Enables the backups of the state, the volumes and the images without a registry, and begins a round of them.
+/// Schedules backups of the cluster state, the volumes and the images that are in no registry, and starts one now.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/backups", operation_id = "SwarmBackupsEnable",
     request_body = SwarmBackupSettings,
@@ -54,7 +54,7 @@ pub(crate) async fn enable(
     answer(&swarm, backend, Some(BackupOrder::Enable(settings))).await
 }
 
-/// Ends the backups of the swarm. Recoveries still use the existing ones.
+/// Stops the scheduled backups of the swarm. Existing backups can still be used for recovery.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/swarm/backups", operation_id = "SwarmBackupsDisable",
     responses((status = 200, description = "The backups.", body = SwarmBackupStatus)),
@@ -63,7 +63,7 @@ pub(crate) async fn disable(swarm: Swarm, backend: Backend) -> StatusAnswer {
     answer(&swarm, backend, Some(BackupOrder::Disable)).await
 }
 
-/// Begins a round of the swarm's backups.
+/// Starts a backup of the whole swarm now.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/backups/rounds", operation_id = "SwarmBackupsRound",
     responses((status = 200, description = "The round has begun.", body = SwarmBackupStatus)),
@@ -72,7 +72,7 @@ pub(crate) async fn begin_round(swarm: Swarm, backend: Backend) -> StatusAnswer 
     answer(&swarm, backend, Some(BackupOrder::BeginRound)).await
 }
 
-/// Backs up the state, with the key of the CA and all secrets, and the images without a registry to a given repository.
+/// Backs up the cluster state and the images that are in no registry. The state includes the CA key and all secrets.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/backups/save", operation_id = "SwarmBackupsSave",
     request_body = SwarmSaveRequest,
@@ -87,7 +87,7 @@ pub(crate) async fn save(
     Ok(SortedJson(backend.save_swarm(request, swarm.caller.name.clone()).await?))
 }
 
-/// Lists the snapshots of a swarm's state in a repository. The node needs no swarm for that.
+/// Lists the snapshots of the cluster state in a repository. Works on a node that is not in a swarm.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/backups/snapshots", operation_id = "SwarmBackupsSnapshots",
     request_body = RepositoryAccess,
@@ -100,7 +100,7 @@ pub(crate) async fn snapshots(
     Ok(SortedJson(backend.swarm_snapshots(repository).await?.iter().map(snapshot_out).collect()))
 }
 
-/// Creates a swarm with the state and the images in a repository, with this node as its only manager.
+/// Restores the cluster state and the images from a repository, with this node as the only manager.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/backups/restore", operation_id = "SwarmBackupsRestore",
     params(skep_model::swarm::RestoreQuery),
@@ -121,7 +121,7 @@ pub(crate) async fn restore(
     Ok(SortedJson(restored))
 }
 
-/// Finds the newest copy of a lost volume. With a confirmation, starts the move that makes this copy the volume.
+/// Finds the newest copy of a lost volume. If the request confirms it, recovers the volume from that copy.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/recoveries/{name}", operation_id = "VolumeRecover",
     request_body = RecoveryRequest,

@@ -12,7 +12,7 @@ use crate::backends::NodeInfo;
 use crate::protocol::clock::rfc3339;
 use crate::protocol::query::take_filter;
 
-/// Says when the node's certificate for the swarm expires.
+/// Returns the expiry date of the node's swarm certificate.
 #[cfg_attr(test, utoipa::path(
     get, path = "/certificate", operation_id = "CertificateInspect",
     responses((status = 200, description = "The certificate.", body = NodeCertificate)),

@@ -31,7 +31,7 @@ impl std::fmt::Debug for MetricsState {
     }
 }
 
-/// Reads the current metrics of this node for Prometheus. A manager adds those of the swarm.
+/// Returns the metrics of this node in Prometheus format. A manager adds the metrics of the swarm.
 #[cfg_attr(test, utoipa::path(
     get, path = "/metrics", operation_id = "Metrics",
     responses((status = 200, description = "Prometheus's text format.", body = String, content_type = "text/plain")),
@@ -51,7 +51,7 @@ pub(crate) async fn metrics(State(metrics): State<MetricsState>) -> Result<Respo
     Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response())
 }
 
-/// Reads what nodes and services have used during up to 30 days.
+/// Returns the resource usage of nodes and services, for up to 30 days.
 #[cfg_attr(test, utoipa::path(
     get, path = "/history", operation_id = "History",
     params(HistoryQuery),

@@ -97,7 +97,7 @@ async fn running(engine: &Engine, node: &dyn NodeInfo) -> Vec<(Arc<LocalContaine
     join_all(read).await.into_iter().flatten().collect()
 }
 
-/// Lists the resources that the running containers use.
+/// Returns the current resource usage of running containers.
 #[cfg_attr(test, utoipa::path(
     get, path = "/usage", operation_id = "Usage",
     params(UsageQuery),

@@ -173,7 +173,7 @@ async fn start_scheduled(backups: &Backups, volume: &LocalVolume, scheduled_ns: 
     Ok(json_stream(stream::iter([format!("{}\n", write(&started))])))
 }
 
-/// Ends the schedule of a volume's backups.
+/// Removes the backup schedule of a volume.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/volumes/{name}/backup", operation_id = "VolumeUnschedule",
     responses((status = 204, description = "The volume has no schedule.")),

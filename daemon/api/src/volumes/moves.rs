@@ -10,7 +10,7 @@ use crate::protocol::clock;
 use crate::protocol::params::Path;
 use crate::{ApiError, Swarm};
 
-/// Starts to move a volume to another node, together with the volumes that services tie to it.
+/// Starts moving a volume to another node, together with the other volumes of its services.
 #[cfg_attr(test, utoipa::path(
     post, path = "/swarm/moves/{name}", operation_id = "VolumeMove",
     request_body = MoveRequest,
@@ -26,7 +26,7 @@ pub(crate) async fn start(
     Ok(SortedJson(status(swarm.control().await?.move_volume(swarm.call(request)).await?.into_inner())))
 }
 
-/// Shows the move of a volume that is in progress, or else its last one.
+/// Returns the current or most recent move of a volume.
 #[cfg_attr(test, utoipa::path(
     get, path = "/swarm/moves/{name}", operation_id = "VolumeMoveInspect",
     responses((status = 200, description = "The move.", body = MoveStatus)),
@@ -36,7 +36,7 @@ pub(crate) async fn inspect(swarm: Swarm, Path(reference): Path) -> Result<Sorte
     Ok(SortedJson(status(swarm.control().await?.get_volume_move(request).await?.into_inner())))
 }
 
-/// Cancels the move of a volume, unless the volume belongs to the target already.
+/// Cancels the move of a volume, unless the target node has already taken over.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/swarm/moves/{name}", operation_id = "VolumeMoveCancel",
     responses((status = 200, description = "The move. Its volumes stay on their node.", body = MoveStatus)),

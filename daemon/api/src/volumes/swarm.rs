@@ -10,7 +10,7 @@ use crate::protocol::body::SortedJson;
 use crate::protocol::clock;
 use crate::{ApiError, Swarm};
 
-/// Lists the named volumes of all nodes, those that are missing, and the directories to which services are tied.
+/// Lists the named volumes of all nodes, missing volumes, and the bind mounts that pin services to a node.
 #[cfg_attr(test, utoipa::path(
     get, path = "/swarm/volumes", operation_id = "SwarmVolumes",
     responses((status = 200, description = "One element for each volume on each node.", body = Vec<SwarmVolume>)),
