@@ -51,6 +51,11 @@ pub fn run(binary: &dyn Binary) -> ExitCode {
     }
 }
 
+/// The definition of all commands and flags. A test parses the examples in the documentation with it.
+pub fn command_definition() -> clap::Command {
+    command_line::definition(&skep_model::binary::BinaryVersion::default())
+}
+
 fn arguments() -> Vec<String> {
     std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect()
 }

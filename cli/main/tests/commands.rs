@@ -5,6 +5,7 @@
 
 #[path = "../../../daemon/api/tests/api/api_fake/mod.rs"]
 mod api_fake;
+mod examples;
 
 use std::path::PathBuf;
 use std::process::{Output, Stdio};

@@ -223,6 +223,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 
 /// Additional dependencies for tests.
 const FOR_TESTS: &[&str] = &[
+    "skep-compose",
     "skep-state",
     "skep-image",
     "skep-net-testkit",
