@@ -20,7 +20,7 @@ pub enum Error {
     /// Another manager leads.
     #[error("this manager does not lead the cluster; {}", match leader {
         Some(leader) => format!("ask manager {:x} at {}", leader.id, leader.address),
-        None => "no leader is known at the moment: the managers are electing one; try again".into(),
+        None => "it knows no leader at the moment; try again, or run this on another manager".into(),
     })]
     NotLeader {
         /// The leader, if it is known.

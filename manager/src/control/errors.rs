@@ -17,9 +17,6 @@ use crate::{raft, store};
 /// Docker's text for this error. Clients check for it.
 const NO_LEADER: &str = "The swarm does not have a leader";
 
-/// The reason if enough managers are reachable.
-pub(super) const ELECTING: &str = "the managers are electing one, which may take some seconds on busy machines";
-
 /// Metadata key that marks this error for other managers.
 const LEADERLESS_KEY: &str = "skep-leaderless";
 
@@ -28,6 +25,19 @@ pub(crate) fn leaderless(reason: &str) -> Status {
     let mut status = Status::unavailable(format!("{NO_LEADER}: {reason}"));
     status.metadata_mut().insert(LEADERLESS_KEY, tonic::metadata::MetadataValue::from_static("1"));
     status
+}
+
+/// Why this manager knows no leader although it reaches a quorum. `unreachable`: the addresses of the other voters.
+/// The leader may be one of them, and the rest of the swarm may still reach it.
+pub(super) fn leaderless_reason(unreachable: &[String]) -> Hinted {
+    if unreachable.is_empty() {
+        return Hinted::new("the managers are electing one, which may take some seconds on busy machines", "try again");
+    }
+    let addresses = skep_domain::text::names(unreachable);
+    Hinted::new(
+        format!("this manager can't reach {addresses}, so it is cut off from the leader or an election is in progress"),
+        format!("try again, or run this on another manager; if it persists, check the network to {addresses}"),
+    )
 }
 
 /// Whether this is an error of [`leaderless`], also from another manager.
@@ -197,6 +207,14 @@ pub(super) fn access(error: AccessError) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_manager_that_may_be_cut_off_from_the_leader_names_the_managers_that_it_lacks() {
+        assert!(leaderless_reason(&[]).to_string().starts_with("the managers are electing one"));
+        let reason = leaderless_reason(&["192.0.2.1:2377".to_owned()]).to_string();
+        assert!(reason.contains("can't reach 192.0.2.1:2377") && reason.contains("another manager"), "{reason}");
+        assert!(!reason.contains("are electing"), "{reason}");
+    }
 
     #[test]
     fn force_new_cluster_is_suggested_once_and_only_if_managers_are_lost() {

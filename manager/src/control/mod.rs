@@ -43,7 +43,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use prost::Message;
 use skep_admission::access::audit;
-use skep_common::Hinted;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, ApiCall, Command, Role, control_server};
 use skep_state::State;
@@ -215,14 +214,15 @@ impl Control {
         if let Some(error) = self.raft.removal() {
             return errors::raft(error);
         }
-        let voters = self.raft.members().iter().filter(|member| member.voter).count();
-        if voters == 0 {
+        let voters: Vec<_> = self.raft.members().into_iter().filter(|member| member.voter).collect();
+        if voters.is_empty() {
             return Status::unavailable("this node has not joined the other managers yet; run this on another manager");
         }
         if let Err(error) = self.raft.quorum() {
             return errors::raft(error);
         }
-        let reason = Hinted::new(errors::ELECTING, "try again");
+        let unreachable = voters.into_iter().filter(|voter| self.raft.is_down(voter.id));
+        let reason = errors::leaderless_reason(&unreachable.map(|voter| voter.address).collect::<Vec<_>>());
         errors::leaderless(&last.map_or(reason.to_string(), |last| format!("{reason}; last answer: {last}")))
     }
 

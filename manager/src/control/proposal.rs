@@ -39,7 +39,7 @@ impl Control {
         let reply = if leadership.is_self {
             store::propose_command(&self.raft, command, DEADLINE).await.map_err(store_error)?
         } else {
-            let leader = leadership.leader.ok_or_else(|| Status::unavailable("the managers are electing a leader"))?;
+            let leader = leadership.leader.ok_or_else(|| Status::unavailable("this manager knows no leader"))?;
             let channel = self.leader.to(&leader.address).map_err(|error| Status::unavailable(error.to_string()))?;
             let mut client = PeersClient::new(channel);
             let call = client.propose(ProposeRequest { command: Some(command.clone()) });

@@ -103,7 +103,7 @@ impl Images {
         if leadership.is_self {
             return Ok(None);
         }
-        let leader = leadership.leader.ok_or_else(|| Status::unavailable("the managers are electing a leader"))?;
+        let leader = leadership.leader.ok_or_else(|| Status::unavailable("this manager knows no leader"))?;
         let channel =
             self.control.leader.to(&leader.address).map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Some(PeersClient::new(channel)))
