@@ -374,6 +374,8 @@ pub struct EngineNode {
     pub is_self: bool,
     /// Whether the managers have declared it down.
     pub is_down: bool,
+    /// When it joined the swarm with this id, Unix nanoseconds.
+    pub joined_ns: i64,
 }
 
 /// The nodes of a swarm with their addresses and relays, and the port between them.

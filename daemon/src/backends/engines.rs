@@ -41,6 +41,7 @@ fn engine_node(node: &v1::Node, own_id: &NodeId) -> EngineNode {
         address: data_path_address.clone(),
         is_self: node.id() == own_id,
         is_down: node.id() != own_id && node.status().state() == v1::NodeState::Down,
+        joined_ns: node.meta().created_ns,
     }
 }
 

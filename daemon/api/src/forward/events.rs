@@ -172,12 +172,14 @@ impl AllEvents {
         }
     }
 
-    /// Adds the events of nodes that have joined, from the start of the client's request.
+    /// Adds the events of nodes that have joined, from that time on. The client may have got the earlier events of a
+    /// machine already, while that had another node id.
     fn add_nodes(&mut self, nodes: Vec<EngineNode>) {
         self.known.retain(|id| nodes.iter().any(|node| node.id == *id));
         for node in nodes {
             if self.known.insert(node.id.clone()) {
-                let node = NodeEvents { node, lines: None, latest_ns: self.since_ns };
+                let latest_ns = self.since_ns.max(node.joined_ns);
+                let node = NodeEvents { node, lines: None, latest_ns };
                 self.sources.push(node.stream(self.forwarder.clone(), self.version, self.uri.clone()));
             }
         }

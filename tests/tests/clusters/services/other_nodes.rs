@@ -405,19 +405,24 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
     one_more()?;
     ensure!(run(&cluster, "inspect --format {{.HostConfig.CpuShares}} db.1")? == "512", "the limit was forgotten");
     all_commands_work(&cluster)?;
-    // The events of a node that joins later are in the stream, too.
+    // The events of a node that leaves and joins again are in the stream, each of them once.
+    cluster.load_shell("n4")?;
+    cluster.skep("n4", &["run", "--detach", "--name", "late", "busybox", "sleep", "100000"])?;
+    let exec_on_n4 = |word: &str| {
+        cluster.skep("n4", &["exec", "late", "echo", word])?;
+        eventually("an event of a container on n4", || {
+            let text = std::fs::read_to_string(events.path())?;
+            ensure!(text.lines().any(|line| line.contains(word) && line.contains("skep.node=n4")), "{text}");
+            Ok(text)
+        })
+    };
+    exec_on_n4("before-leaving")?;
     cluster.skep("n4", &["swarm", "leave", "--force"])?;
     let token = cluster.skep("n1", &["swarm", "join-token", "--quiet", "worker"])?;
     let manager = format!("{}:2377", cluster.lab.address("n1")?);
     cluster.skep("n4", &["swarm", "join", "--token", token.trim(), &manager])?;
-    cluster.load_shell("n4")?;
-    cluster.skep("n4", &["run", "--detach", "--name", "late", "busybox", "sleep", "100000"])?;
-    eventually("an event of a container on n4", || {
-        cluster.skep("n4", &["exec", "late", "hostname"])?;
-        let text = std::fs::read_to_string(events.path())?;
-        ensure!(text.contains("skep.node=n4"), "{text}");
-        Ok(())
-    })?;
+    let text = exec_on_n4("after-joining")?;
+    ensure!(text.matches("before-leaving").count() == 1, "{text}");
     drop(follower);
     eventually("the same container answers", || {
         ensure!(cluster.skep("n1", &["exec", "db.1", "hostname"])? == host);
