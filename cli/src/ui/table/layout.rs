@@ -32,8 +32,15 @@ pub(crate) fn narrow(header: Vec<String>, rows: Vec<Vec<String>>, limit: usize) 
     lines.iter().map(|line| cut(join(line, &widths, measure_text_width)) + "\n").collect()
 }
 
+/// A table for a terminal or a pipe.
+pub(super) struct StyledTable {
+    pub(super) text: String,
+    /// The headers of the columns that have content, and did not fit.
+    pub(super) dropped: Vec<&'static str>,
+}
+
 /// A table with colours, if they are enabled. With a `limit`, no line is wider than that.
-pub(super) fn styled(columns: &[&Column], rows: Vec<Vec<String>>, limit: Option<usize>) -> String {
+pub(super) fn styled(columns: &[&Column], rows: Vec<Vec<String>>, limit: Option<usize>) -> StyledTable {
     let header = columns.iter().map(|column| column.header.to_owned()).collect();
     let printable = |cell: &String| if limit.is_some() { text::line(cell, usize::MAX) } else { text::lines(cell) };
     let rows = rows.iter().map(|row| row.iter().map(printable).collect());
@@ -47,9 +54,10 @@ pub(super) fn styled(columns: &[&Column], rows: Vec<Vec<String>>, limit: Option<
     let mut natural: Vec<usize> = columns.iter().zip(&whole).map(|(column, width)| usual(column).min(*width)).collect();
     let mut roomy: Vec<usize> = natural.iter().map(|width| MIN_WIDTH.max(*width)).collect();
     let uncut: Vec<usize> = whole.iter().map(|width| MIN_WIDTH.max(*width)).collect();
+    let is_empty = |index: usize| lines[1..].iter().all(|row| row[index].is_empty());
     // Empty columns go before anything else is cut or left out.
     if lines.len() > 1 && limit.is_some_and(|limit| total(&uncut, GAP) > limit) {
-        for index in (0..columns.len()).filter(|index| lines[1..].iter().all(|row| row[*index].is_empty())) {
+        for index in (0..columns.len()).filter(|index| is_empty(*index)) {
             (natural[index], roomy[index]) = (0, 0);
         }
     }
@@ -78,7 +86,8 @@ pub(super) fn styled(columns: &[&Column], rows: Vec<Vec<String>>, limit: Option<
         out += &join(&shown.iter().map(cell).collect::<Vec<_>>(), &padded, measure);
         out.push('\n');
     }
-    out
+    let dropped = (0..columns.len()).filter(|index| widths[*index] == 0 && !is_empty(*index));
+    StyledTable { text: out, dropped: dropped.map(|index| columns[index].header).collect() }
 }
 
 /// Cuts a text to `width`: a third is its start with `…`, the rest is its end.

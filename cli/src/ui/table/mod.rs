@@ -17,6 +17,7 @@ use skep_common::template::Template;
 
 use crate::ui::output::{self, ListArgs, line};
 use crate::ui::style::Tone;
+use layout::StyledTable;
 
 pub(crate) use health::HealthColumn;
 pub(crate) use layout::{narrow, plain};
@@ -167,18 +168,35 @@ impl<'a, T> Table<'a, T> {
                 let key = self.columns.iter().find(|column| column.is_key).or(self.columns.first());
                 self.texts(key.as_slice()).iter().flatten().try_for_each(line)
             }
-            None => output::text(&self.render(output::terminal_width().filter(|_| !args.no_trunc))),
+            None => self.print_within(output::terminal_width().filter(|_| !args.no_trunc), "use --no-trunc"),
             Some(format) => output::formatted(&self.format(format)?),
         }
     }
 
     /// Prints a list whose command has only the flag `--format`.
     pub(crate) fn print_as(&self, format: Option<&str>) -> Result<()> {
-        self.print(&ListArgs { format: format.map(str::to_owned), ..ListArgs::default() })
+        match format {
+            None => self.print_within(output::terminal_width(), "widen the terminal"),
+            Some(format) => output::formatted(&self.format(format)?),
+        }
+    }
+
+    /// Prints the default table, and names the columns that did not fit. `remedy`: how the user gets all of them.
+    fn print_within(&self, width: Option<usize>, remedy: &str) -> Result<()> {
+        let StyledTable { text, dropped } = self.styled(width);
+        output::text(&text)?;
+        if !dropped.is_empty() {
+            output::note(Tone::Faint.paint_stderr(format!("Columns not shown: {} ({remedy})", dropped.join(", "))));
+        }
+        Ok(())
     }
 
     /// The default table. With a width, no line is longer than that.
     pub(crate) fn render(&self, width: Option<usize>) -> String {
+        self.styled(width).text
+    }
+
+    fn styled(&self, width: Option<usize>) -> StyledTable {
         let columns = self.shown();
         layout::styled(&columns, self.texts(&columns), width)
     }

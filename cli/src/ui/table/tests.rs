@@ -50,6 +50,19 @@ fn a_narrow_terminal_drops_and_shortens_columns_by_priority() {
 }
 
 #[test]
+fn the_dropped_columns_are_named_unless_they_are_empty() {
+    for (ports, width, dropped) in [
+        ("*:80->80/tcp", None, &[][..]),
+        ("*:80->80/tcp", Some(47), &[]),
+        ("*:80->80/tcp", Some(46), &["ID"]),
+        ("*:80->80/tcp", Some(27), &["ID", "PORTS"]),
+        ("", Some(35), &[]),
+    ] {
+        assert_eq!(table(&rows("web", ports)).styled(width).dropped, dropped, "{width:?}");
+    }
+}
+
+#[test]
 fn a_long_text_gets_the_room_that_the_other_columns_leave() {
     let mut table = Table::new(&["no suitable node"]);
     table.column("Error", "ERROR", |error| error).shortens_to(6).grows_from(8);
