@@ -248,30 +248,33 @@ pub fn divided(state: &State) -> Vec<(&Arc<Volume>, Hinted)> {
     };
     let shared = state.volumes().filter(|volume| volume.kind() == VolumeKind::Named && volume.services.len() > 1);
     let directories = state.volumes().filter(|volume| volume.kind() == VolumeKind::Directory);
-    let with_stray_readers =
-        directories.filter_map(|directory| Some((directory, stray_reader(state, &mounters, directory)?)));
+    let with_stray_readers = directories.flat_map(|directory| {
+        stray_readers(state, &mounters, directory).into_iter().map(move |problem| (directory, problem))
+    });
     let hiding = state.volumes().filter_map(|volume| Some((volume, overlooked(state, &mounters, volume)?)));
     shared.filter_map(|volume| Some((volume, problem(volume)?))).chain(hiding).chain(with_stray_readers).collect()
 }
 
-/// Finds a task that reads a directory on another node than its writer, and whose successor would run beside the
-/// writer.
-fn stray_reader(state: &State, mounters: &Mounters<'_>, directory: &Volume) -> Option<Hinted> {
-    let (path, writer) = (directory.name(), mounters.of_volume(directory).first()?.consumer);
+/// Describes each service with a task that reads a directory on another node than its writer, and whose successor
+/// would run beside the writer.
+fn stray_readers(state: &State, mounters: &Mounters<'_>, directory: &Volume) -> Vec<Hinted> {
+    let Some(writer) = mounters.of_volume(directory).first().map(|user| user.consumer) else { return Vec::new() };
+    let path = directory.name();
     let is_stray = |task: &&Arc<Task>| {
         let affinity = || VolumeAffinity::of_task(state, mounters, task, &mut Default::default());
         task.is_ready()
             && task.node_id != directory.node_id
             && matches!(affinity(), VolumeAffinity::Node(id, _) if id == directory.node_id())
     };
-    mounters.readers(writer, path).into_iter().find_map(|reader| {
+    let problems = mounters.readers(writer, path).into_iter().filter_map(|reader| {
         let task = state.tasks_of_service(ServiceId::new(reader.id)).find(is_stray)?;
         let (reader, writer, node) = (reader.name(), writer.name(), node_name(state, task.node_id()?.as_str()));
         Some(Hinted::new(
             format!("{reader} reads directory {path} on {node}, but {writer} writes to it on {}", directory.hostname),
             format!("skep service update --force {reader}"),
         ))
-    })
+    });
+    problems.collect()
 }
 
 fn ambiguous_names(state: &State, mounters: &Mounters<'_>) -> Vec<(String, Holders)> {

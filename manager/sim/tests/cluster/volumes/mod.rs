@@ -134,20 +134,23 @@ fn replicas_and_readers_run_with_the_service_whose_data_they_share() {
 }
 
 #[test]
-fn a_reader_that_stays_behind_its_writer_is_reported() {
+fn each_reader_that_stays_behind_its_writer_is_reported() {
+    const OTHER_PROBLEM: &str = "feed reads directory /srv/html on host-node0";
     const PROBLEM: &str = "web reads directory /srv/html on host-node0, but cron writes to it on host-node1";
     let mut w = Stepper::new(3);
     let [first, second] = ["node.id==node0", "node.id==node1"]
         .map(|constraint| of_shop(&mut w, constrained(mounting("cron", 1, &["/srv/html"]), constraint)));
     let web = of_shop(&mut w, reading(mounting("web", 1, &["/srv/html"]), true));
+    let feed = of_shop(&mut w, reading(mounting("feed", 1, &["/srv/html"]), true));
     w.start("cron", first);
     w.start("web", web);
+    w.start("feed", feed);
     w.update("cron", |spec| scale(spec, 0));
     w.rest(3);
     w.must(vec![volumes::removal(&w.state, "cron:/srv/html").unwrap()]);
     w.update("cron", |spec| *spec = second);
     w.rest(3);
-    assert!(reports(&w, PROBLEM));
+    assert!(reports(&w, PROBLEM) && reports(&w, OTHER_PROBLEM));
     w.update("web", |spec| task(spec).force_update += 1);
     w.rest(5);
     assert_eq!((node_of(&w, "web").as_str(), reports(&w, PROBLEM)), ("node1", false));
