@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_engine::spec::{SERVICE_LABEL, TASK_LABEL};
+use skep_engine::spec::{SERVICE_LABEL, SERVICE_STACK_LABEL, TASK_LABEL};
 use skep_engine::task_container_id;
 use skep_proto::HOST_NETWORK;
 use skep_proto::id::TaskId;
@@ -83,6 +83,10 @@ pub(crate) fn labels(task: &Task, assignment: &TaskAssignment, spec: &ContainerS
         ("com.docker.swarm.task.name", task.name.as_str()),
     ];
     labels.extend(own.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
+    match assignment.service_labels.get(skep_proto::STACK_LABEL) {
+        Some(stack) => labels.insert(SERVICE_STACK_LABEL.to_owned(), stack.clone()),
+        None => labels.remove(SERVICE_STACK_LABEL),
+    };
     labels
 }
 

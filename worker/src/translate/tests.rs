@@ -83,6 +83,19 @@ fn containers_have_labels_and_are_shared_if_unchanged() {
 }
 
 #[test]
+fn only_its_service_decides_the_stack_of_a_container() {
+    use skep_engine::spec::SERVICE_STACK_LABEL;
+    let forged = [(SERVICE_STACK_LABEL.to_owned(), "bank".to_owned())].into();
+    let spec = v1::ContainerSpec { labels: forged, ..v1::ContainerSpec::default() };
+    for stack in [Some("shop"), None] {
+        let service_labels = stack.iter().map(|name| (skep_proto::STACK_LABEL.to_owned(), (*name).to_owned()));
+        let assignment = TaskAssignment { service_labels: service_labels.collect(), ..TaskAssignment::default() };
+        let labels = super::container::labels(&Task::default(), &assignment, &spec);
+        assert_eq!(labels.get(SERVICE_STACK_LABEL).map(String::as_str), stack);
+    }
+}
+
+#[test]
 fn placeholders_in_specifications() {
     let task = Task { id: "t1".into(), slot: 3, node_id: "n1".into(), ..Task::default() };
     let assignment = TaskAssignment {

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use skep_admission::access::{HIDDEN, Permit, Right, hide_variable};
-use skep_engine::spec::SERVICE_LABEL;
+use skep_engine::spec::{SERVICE_LABEL, SERVICE_STACK_LABEL};
 use skep_model::history::History;
 use skep_model::volume::{Volume, VolumeList};
 use skep_proto::STACK_LABEL;
@@ -158,7 +158,9 @@ fn event(permit: &Permit, line: &str) -> Option<String> {
     let is_visible = match event.r#type.as_str() {
         "node" => true,
         "service" | "secret" | "config" | "network" => permit.sees(attribute(STACK_LABEL)),
-        "container" => permit.sees_service(attribute(SERVICE_LABEL).unwrap_or_default()),
+        "container" => {
+            permit.sees_containers_of(attribute(SERVICE_LABEL).unwrap_or_default(), attribute(SERVICE_STACK_LABEL))
+        }
         _ => permit.sees(None),
     };
     // The commands of other users may have passwords.
@@ -167,4 +169,26 @@ fn event(permit: &Permit, line: &str) -> Option<String> {
         action.truncate(action.find(':').unwrap_or(action.len()));
     }
     serde_json::to_string(&event).ok().filter(|_| is_visible).map(|line| line + "\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_token_gets_the_last_events_of_the_removed_services_of_its_stacks() {
+        let rights = Rights { stacks: vec!["shop".to_owned()], ..Rights::default() };
+        let permit = Permit::new(&skep_state::State::default(), &rights);
+        for (attributes, is_visible) in [
+            (json!({ SERVICE_LABEL: "gone", SERVICE_STACK_LABEL: "shop" }), true),
+            (json!({ SERVICE_LABEL: "gone", SERVICE_STACK_LABEL: "bank", STACK_LABEL: "shop" }), false),
+            (json!({ SERVICE_LABEL: "gone", STACK_LABEL: "shop" }), false),
+            (json!({ SERVICE_STACK_LABEL: "shop" }), false),
+        ] {
+            let destroy = json!({ "Type": "container", "Action": "destroy", "Actor": { "Attributes": attributes } });
+            assert_eq!(event(&permit, &destroy.to_string()).is_some(), is_visible, "{destroy}");
+        }
+    }
 }

@@ -102,6 +102,13 @@ impl Permit {
         self.sees(self.stack_of(ServiceId::new(id)).as_deref())
     }
 
+    /// Whether the caller sees the containers of the service with this id. They outlive their service for a moment;
+    /// then `last_stack` decides, which their node has noted.
+    pub fn sees_containers_of(&self, service_id: &str, last_stack: Option<&str>) -> bool {
+        let is_removed = !service_id.is_empty() && self.state.service(ServiceId::new(service_id)).is_none();
+        if is_removed { self.sees(last_stack) } else { self.sees_service(service_id) }
+    }
+
     /// Whether the caller sees the service that has exactly this name now.
     pub fn sees_service_named(&self, name: &str) -> bool {
         let service = self.state.find_service(name).ok().filter(|service| service.name() == name);

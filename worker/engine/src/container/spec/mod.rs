@@ -32,6 +32,8 @@ pub const MOUNTED_LABEL: &str = "io.skep.image.mounted";
 pub const TASK_LABEL: &str = "com.docker.swarm.task.id";
 /// Label with the id of the service of a task's container.
 pub const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
+/// Label with the stack of that service. Unlike Docker's label for stacks, the specification of a task can't set it.
+pub const SERVICE_STACK_LABEL: &str = "io.skep.service-stack";
 
 /// Time between the stop signal and the kill, unless the specification says otherwise.
 const DEFAULT_GRACE: Duration = Duration::from_secs(10);
