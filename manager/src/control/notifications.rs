@@ -15,12 +15,14 @@ use skep_proto::v1::{
 use skep_state::State;
 use tonic::Status;
 
-use super::{Call, Control, errors};
+use super::{Call, Control, MAX_ATTEMPTS, errors};
 use crate::store;
 use crate::webhook::{format, transport};
 
 /// Deadline for storing the result of a delivery.
 const DEADLINE: Duration = Duration::from_secs(20);
+/// How long the removal of a stack or service waits for its notifications to be stored.
+const REMOVAL_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Stores a new target.
 pub(super) async fn add(control: &Control, call: &Call, request: NotificationTarget) -> Result<Empty, Status> {
@@ -50,6 +52,24 @@ pub(super) async fn list(control: &Control, _: Empty) -> Result<NotificationTarg
 pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) -> Result<Empty, Status> {
     let target = find(&call.view.state, &request.reference)?;
     control.change(call, vec![Action::remove(target.id(), 0)], Empty {}).await
+}
+
+/// Queues the messages about the failed deployments of a stack whose history may be about to go. An error does not
+/// prevent the removal, which a user may need to free a disk.
+pub(super) async fn before_removal(control: &Control, stack: &str) {
+    // A delivery or a round of the leader may change a target at the same time.
+    for _ in 0..MAX_ATTEMPTS {
+        let (state, now) = (control.store.view().state, now(control));
+        let targets = skep_health::notifications::before_removal(&state, stack, now, &mut skep_proto::id::new);
+        if targets.is_empty() {
+            return;
+        }
+        let actions = targets.into_iter().map(Action::put).collect();
+        if let Err(error) = store::propose_plan(&control.raft, now, actions, REMOVAL_DEADLINE).await {
+            tracing::warn!(stack, %error, "the notifications about failed deployments were not stored");
+            return;
+        }
+    }
 }
 
 /// Sends a message from the leader, which also sends all others.

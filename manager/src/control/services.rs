@@ -15,7 +15,7 @@ use skep_proto::v1::{
 use skep_state::State;
 use tonic::Status;
 
-use super::{Call, Control, errors};
+use super::{Call, Control, errors, notifications};
 
 /// Creates a service.
 pub(super) async fn create(
@@ -148,6 +148,10 @@ pub(super) async fn remove(
     call: &Call,
     request: GetRequest,
 ) -> Result<RemoveServiceResponse, Status> {
+    // A stack goes with its last object.
+    if let Some(stack) = find(&call.view.state, &request.reference)?.spec().annotations().stack() {
+        notifications::before_removal(control, stack).await;
+    }
     let plan = |state: &State| {
         let mut next = find(state, &request.reference)?.as_ref().clone();
         next.removing = true;

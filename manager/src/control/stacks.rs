@@ -17,7 +17,7 @@ use skep_stacks::stack::{self, Prepared};
 use skep_state::State;
 use tonic::{Code, Status};
 
-use super::{CALL_DEADLINE, Call, Control, MAX_ATTEMPTS, errors, health};
+use super::{CALL_DEADLINE, Call, Control, MAX_ATTEMPTS, errors, health, notifications};
 use crate::store;
 
 /// A lock for each stack, so that an expensive deployment delays no other stack.
@@ -95,6 +95,7 @@ fn is_conflict(status: &Status) -> bool {
 
 /// Starts the removal of a stack.
 pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) -> Result<RemoveStackResponse, Status> {
+    notifications::before_removal(control, &request.reference).await;
     let plan = |state: &State| stack::remove(state, &request.reference, super::now()).map_err(errors::stack);
     control.change_current(call, plan).await
 }

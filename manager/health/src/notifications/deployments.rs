@@ -1,5 +1,5 @@
-//! Finds the deployments that have failed: the newest one of each stack, and of each service that was updated by
-//! itself.
+//! Finds the deployments that have failed: all in the history of each stack, and the newest one of each service that
+//! was updated by itself.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use skep_domain::rollout::Rollout;
 use skep_domain::services::listed_services;
 use skep_proto::id::{ServiceId, StackId};
 use skep_proto::v1::{
-    Condition, ConditionSubject, DeploymentResult, Service, Severity, Stack, SubjectKind, UpdateStatus,
+    Condition, ConditionSubject, DeploymentResult, Service, Severity, Stack, StackDeployment, SubjectKind, UpdateStatus,
 };
 use skep_stacks::stack::{StackState, state_of};
 use skep_state::State;
@@ -19,19 +19,23 @@ pub(super) struct FailedDeployment {
     /// Distinguishes it from other deployments of its object.
     pub(super) started_ns: i64,
     pub(super) condition: Condition,
+    /// No later deployment of its object has failed, so the present conditions may be its effects.
+    pub(super) is_newest: bool,
 }
 
 impl FailedDeployment {
     fn new(subject: ConditionSubject, started_ns: i64, message: &str, hint: String) -> Self {
         let message = shortened(&text::line(message, usize::MAX), MAX_MESSAGE_CHARS);
         let (subject, severity) = (Some(subject), Severity::Warning.into());
-        Self { started_ns, condition: Condition { subject, severity, message, hint, ..Condition::default() } }
+        let condition = Condition { subject, severity, message, hint, ..Condition::default() };
+        Self { started_ns, condition, is_newest: true }
     }
 }
 
+/// The failures of each object are in the order of their starts.
 pub(super) fn failures(state: &State) -> Vec<FailedDeployment> {
     let of_services = listed_services(state).filter_map(|service| of_service(state, service));
-    state.stacks().filter_map(|stack| of_stack(stack)).chain(of_services).collect()
+    state.stacks().flat_map(|stack| of_stack(stack)).chain(of_services).collect()
 }
 
 /// `NotificationTarget.failed_deployments` for a target that knows all failures so far.
@@ -51,19 +55,27 @@ pub(super) fn is_in_progress(state: &State, subject: &ConditionSubject) -> bool 
     }
 }
 
-fn of_stack(stack: &Stack) -> Option<FailedDeployment> {
-    let mut deployments = stack.deployments.iter();
-    let failed = deployments
-        .find(|deployment| matches!(deployment.result(), DeploymentResult::Failed | DeploymentResult::RolledBack))?;
+/// The oldest comes first.
+pub(super) fn of_stack(stack: &Stack) -> Vec<FailedDeployment> {
+    let has_failed = |deployment: &&StackDeployment| {
+        matches!(deployment.result(), DeploymentResult::Failed | DeploymentResult::RolledBack)
+    };
+    let newest_first = stack.deployments.iter().filter(has_failed).enumerate();
+    let mut failures: Vec<_> = newest_first.map(|(age, failed)| of_revision(stack, failed, age == 0)).collect();
+    failures.reverse();
+    failures
+}
+
+fn of_revision(stack: &Stack, failed: &StackDeployment, is_newest: bool) -> FailedDeployment {
     let (name, number) = (&stack.id, failed.number);
     let what = if failed.undoes == 0 { format!("revision {number}") } else { "the rollback".to_owned() };
     let is_undone = stack.deployments.iter().any(|later| later.undoes == number);
     let reaction = if is_undone { ", rolling back" } else { "" };
     let when = if failed.failed_late { " after it was deployed" } else { "" };
     let message = format!("{what} of stack {name} failed{when}{reaction}: {}", failed.cause);
-    let may_return = matches!(state_of(stack), StackState::FailedLate { way_back: Some(_), .. });
+    let may_return = is_newest && matches!(state_of(stack), StackState::FailedLate { way_back: Some(_), .. });
     let hint = format!("skep stack {} {name}", if may_return { "rollback" } else { "history" });
-    Some(FailedDeployment::new(subjects::stack(name), failed.started_ns, &message, hint))
+    FailedDeployment { is_newest, ..FailedDeployment::new(subjects::stack(name), failed.started_ns, &message, hint) }
 }
 
 fn of_service(state: &State, service: &Service) -> Option<FailedDeployment> {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_admission::validate;
-use skep_proto::id::NodeId;
+use skep_proto::id::{NodeId, StackId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     Availability, Condition, ConditionKind, ConditionSubject, HealthReport, Notification, NotificationEvent,
@@ -47,6 +47,24 @@ pub fn new_target(state: &State, request: &NotificationTarget) -> Result<Notific
     Ok(NotificationTarget { failed_deployments: deployments::starts(state), ..target })
 }
 
+/// Announces the failed deployments of a stack at once, and returns the targets that change. Call it before the stack
+/// or one of its services is removed: the next round may no longer find its history.
+pub fn before_removal(
+    state: &State,
+    stack: &str,
+    now: UnixTime,
+    ids: &mut dyn FnMut() -> String,
+) -> Vec<NotificationTarget> {
+    let failures = state.stack(StackId::new(stack)).map(|stack| deployments::of_stack(&stack)).unwrap_or_default();
+    let mut changed = Vec::new();
+    for stored in state.notification_targets() {
+        let mut round = TargetRound { target: stored.as_ref().clone(), now, ids };
+        round.announce_deployments(state, &failures, &Causes::default());
+        changed.extend(Some(round.target).filter(|target| target != &**stored));
+    }
+    changed
+}
+
 /// Remembers for how long conditions have been present or absent. A new one waits again, and then comes to the same
 /// decisions.
 #[derive(Debug, Default)]
@@ -70,6 +88,7 @@ impl Notifier {
         let mut changed = Vec::new();
         for stored in state.notification_targets() {
             let mut round = TargetRound { target: stored.as_ref().clone(), now, ids };
+            round.forget_deployments_except(&failures);
             round.announce_deployments(state, &failures, &causes);
             round.announce_conditions(&due);
             changed.extend(Some(round.target).filter(|target| target != &**stored));
@@ -156,9 +175,12 @@ struct TargetRound<'a> {
 }
 
 impl TargetRound<'_> {
+    fn forget_deployments_except(&mut self, failures: &[deployments::FailedDeployment]) {
+        let listed: BTreeSet<&String> = failures.iter().map(|failure| &failure.condition.subject().id).collect();
+        self.target.failed_deployments.retain(|id, _| listed.contains(id));
+    }
+
     fn announce_deployments(&mut self, state: &State, failures: &[deployments::FailedDeployment], causes: &Causes) {
-        let is_listed = |id: &String| failures.iter().any(|failure| failure.condition.subject().id == *id);
-        self.target.failed_deployments.retain(|id, _| is_listed(id));
         for failure in failures {
             let subject = failure.condition.subject();
             let known = self.target.failed_deployments.get(&subject.id);
@@ -168,7 +190,9 @@ impl TargetRound<'_> {
             self.target.failed_deployments.insert(subject.id.clone(), failure.started_ns);
             // What the failure leaves behind is part of its message. A rollback may still repair it.
             let is_left = |cause: &&Cause| {
-                cause.may_follow_from(subject) && !deployments::is_in_progress(state, cause.condition.subject())
+                failure.is_newest
+                    && cause.may_follow_from(subject)
+                    && !deployments::is_in_progress(state, cause.condition.subject())
             };
             let mut effects = Vec::new();
             for cause in causes.roots.iter().filter(is_left) {

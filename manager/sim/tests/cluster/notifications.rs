@@ -249,6 +249,29 @@ fn a_failed_update_is_announced_although_it_is_replaced_at_once() {
 }
 
 #[test]
+fn each_failed_deployment_of_a_stack_is_announced_once_also_before_its_removal() {
+    let mut watched = Watched::new(crate::world(1), Severity::Warning);
+    let fail = |watched: &mut Watched, number: u64| {
+        let stored = watched.world.state.stacks().next().map(|stack| stack.as_ref().clone());
+        let mut stack = stored.unwrap_or_else(|| Stack { id: "shop".into(), ..Stack::default() });
+        let (started_ns, result) = (watched.world.now + number.cast_signed(), DeploymentResult::Failed.into());
+        stack.deployments.insert(0, StackDeployment { number, started_ns, result, ..StackDeployment::default() });
+        watched.world.must(vec![Action::put(stack)]);
+    };
+    fail(&mut watched, 1);
+    fail(&mut watched, 2);
+    watched.show(10, Vec::new());
+    fail(&mut watched, 3);
+    let now = UnixTime::from_ns(watched.world.now);
+    let changed = skep_health::notifications::before_removal(&watched.world.state, "shop", now, &mut String::new);
+    watched.world.must(changed.into_iter().map(Action::put).collect());
+    assert_eq!(watched.target().outbox.len(), 1);
+    watched.show(10, Vec::new());
+    let texts: Vec<_> = watched.messages.iter().map(|message| &message.condition().message[..10]).collect();
+    assert_eq!(texts, ["revision 1", "revision 2", "revision 3"]);
+}
+
+#[test]
 fn an_outage_is_announced_without_the_state() {
     let (mut notifier, mut targets) = (Notifier::default(), [NotificationTarget::default()]);
     let phases = ["swarm no-leader!", "n1 down!, swarm no-quorum!", "n1 down!"];
