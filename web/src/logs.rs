@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
+use std::task::Poll;
 use std::time::Duration;
 
 use axum::Extension;
 use axum::body::Body;
 use axum::response::IntoResponse;
-use futures::stream::BoxStream;
+use futures::stream::{BoxStream, SelectAll};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::header;
 use jiff::Timestamp;
@@ -37,6 +38,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 const MAX_NAMES: usize = 4096;
 /// A quiet log must not look like a lost connection.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a live log looks for new services. Their earlier lines are not lost meanwhile.
+const SERVICES_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Selects lines. `of` is `stack/NAME` or `service/NAME`.
 #[serde_as]
@@ -137,11 +140,63 @@ async fn open(client: &Client, selection: &Selection, options: LogOptions) -> Re
     let grep = (!selection.text.is_empty()).then(|| format!("(?i){}", regex_syntax::escape(&selection.text)));
     let context = Some(selection.context);
     let options = LogOptions { timestamps: true, details: true, history: true, since, until, grep, context, ..options };
-    let mut streams = Vec::new();
+    let (mut streams, mut known) = (SelectAll::new(), BTreeSet::new());
     for service in services(client, &selection.of).await? {
         streams.push(of_service(client, &service, &options).await?);
+        known.insert(service.id.clone());
     }
-    Ok(stream::select_all(streams).boxed())
+    if !options.follow || !selection.of.starts_with("stack/") {
+        return Ok(streams.boxed());
+    }
+    let new_services = NewServices { client: client.clone(), of: selection.of.clone(), options, known };
+    let later = stream::unfold(new_services, async |mut services| Some((services.next_log().await, services)));
+    Ok(merge(streams, later.boxed()))
+}
+
+/// The items of `streams`, and of those that arrive `later`. It ends when no stream is open, because the browser then
+/// connects again.
+fn merge<T: 'static>(
+    mut streams: SelectAll<BoxStream<'static, T>>,
+    later: BoxStream<'static, BoxStream<'static, T>>,
+) -> BoxStream<'static, T> {
+    let mut later = later.fuse();
+    stream::poll_fn(move |context| {
+        while let Poll::Ready(Some(stream)) = later.poll_next_unpin(context) {
+            streams.push(stream);
+        }
+        streams.poll_next_unpin(context)
+    })
+    .boxed()
+}
+
+/// Finds the services that join a stack while its log is open.
+struct NewServices {
+    client: Client,
+    of: String,
+    options: LogOptions,
+    /// The ids of the services whose logs were opened.
+    known: BTreeSet<String>,
+}
+
+impl NewServices {
+    /// Waits for a new service. A failed call is repeated: the screen reports a lost manager by itself.
+    async fn next_log(&mut self) -> BoxStream<'static, Item> {
+        loop {
+            if let Ok(Some(log)) = required(self.open_new()).await {
+                return log;
+            }
+            tokio::time::sleep(SERVICES_INTERVAL).await;
+        }
+    }
+
+    async fn open_new(&mut self) -> Result<Option<BoxStream<'static, Item>>> {
+        let services = services(&self.client, &self.of).await?;
+        self.known.retain(|id| services.iter().any(|service| service.id == *id));
+        let Some(new) = services.iter().find(|service| !self.known.contains(&service.id)) else { return Ok(None) };
+        let log = of_service(&self.client, new, &self.options).await?;
+        self.known.insert(new.id.clone());
+        Ok(Some(log))
+    }
 }
 
 async fn of_service(client: &Client, service: &Service, options: &LogOptions) -> Result<BoxStream<'static, Item>> {
@@ -184,5 +239,26 @@ impl TaskNames {
         let task = optional(self.client.tasks().get(&id)).await;
         let name = task.map_or_else(|_| self.service.clone(), |task| task_name(&task, &self.service));
         self.known.entry(id).or_insert(name).clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use futures::channel::mpsc::channel;
+
+    use super::*;
+
+    #[test]
+    fn a_live_log_gets_the_lines_of_a_later_service_and_ends_with_the_last_one() {
+        let ((mut web, of_web), (mut new_services, later)) = (channel(1), channel(1));
+        let mut log = merge(stream::select_all([of_web.boxed()]), later.boxed());
+        assert!(web.try_send("web").is_ok());
+        assert_eq!(log.next().now_or_never(), Some(Some("web")));
+        assert!(new_services.try_send(stream::iter(["db"]).boxed()).is_ok());
+        assert_eq!(log.next().now_or_never(), Some(Some("db")));
+        assert_eq!(log.next().now_or_never(), None);
+        drop(web);
+        assert_eq!(log.next().now_or_never(), Some(None));
     }
 }
