@@ -298,6 +298,14 @@ impl Assignments {
         if let Kind::Network(network) = self.get(AssignmentKind::Network, id.as_str())? { Some(network) } else { None }
     }
 
+    /// The networks that this node is on.
+    pub fn networks(&self) -> impl Iterator<Item = &NetworkAssignment> {
+        self.items.range(Key::new(AssignmentKind::Network, "")..).map_while(|(_, item)| match &item.kind {
+            Some(Kind::Network(network)) => Some(network),
+            _ => None,
+        })
+    }
+
     pub(crate) fn secret(&self, id: &SecretId) -> Option<&Secret> {
         if let Kind::Secret(secret) = self.get(AssignmentKind::Secret, id.as_str())? { Some(secret) } else { None }
     }

@@ -217,6 +217,9 @@ pub trait Cluster: Send + Sync + 'static {
     /// The assignment of a network. If this node has none, an assignment with the id as the name.
     fn network(&self, id: &NetworkId) -> NetworkAssignment;
 
+    /// The networks of the swarm that this node is on.
+    fn assigned_networks(&self) -> Vec<NetworkAssignment>;
+
     /// Unlocks a locked manager.
     fn unlock(&self, unlock_key: String) -> BoxFuture<'_, Result<(), ApiError>>;
 }

@@ -19,7 +19,8 @@ use skep_proto::v1;
 use super::containers::{Container, Containers};
 use super::convert::local_container;
 use super::convert::network::{
-    LocalNetwork, Networks, bridge_in, bridge_out, ignored_options, network_out, request_in, take_unused_ipv6,
+    LocalNetwork, Networks, assigned_network_out, bridge_in, bridge_out, ignored_options, network_out, request_in,
+    take_unused_ipv6,
 };
 use super::convert::node::status_out;
 use super::convert::task_spec::BRIDGE;
@@ -57,12 +58,19 @@ async fn of_swarm(swarm: &Swarm) -> Result<Vec<v1::Network>, ApiError> {
     Ok(control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks)
 }
 
+/// The networks of the swarm that a worker is on. Empty on a manager, which knows all of them.
+fn of_worker(swarm: &Swarm) -> Vec<v1::NetworkAssignment> {
+    let is_worker = swarm.cluster.control().is_none() && swarm.caller.sees_all();
+    if is_worker { swarm.cluster.assigned_networks() } else { Vec::new() }
+}
+
 /// All networks that this node knows.
 async fn all(swarm: &Swarm, engine: &Engine) -> Result<Vec<Value>, ApiError> {
     let mut networks: Vec<Value> = local(swarm).await.iter().map(LocalNetwork::out).collect();
     networks
         .extend(engine.networks().list().iter().filter(|_| swarm.caller.sees_all()).map(|network| bridge_out(network)));
     networks.extend(of_swarm(swarm).await?.iter().map(network_out));
+    networks.extend(of_worker(swarm).into_iter().map(assigned_network_out));
     Ok(networks)
 }
 
@@ -139,6 +147,12 @@ pub(crate) async fn inspect(
     if let Some(network) = bridge(&containers.engine, &reference).filter(|_| matches!(scope, "" | "local")) {
         let mut out = bridge_out(&network);
         out["Containers"] = on_network(&visible(&swarm, &containers).await, &network.id);
+        return Ok(Json(out));
+    }
+    if let Some(network) = assigned(&swarm, &reference).filter(|_| scope != "local") {
+        let on_it = on_network(&visible(&swarm, &containers).await, &network.id);
+        let mut out = assigned_network_out(network);
+        out["Containers"] = on_it;
         return Ok(Json(out));
     }
     let control = match swarm.cluster.control() {
@@ -268,11 +282,24 @@ async fn attachments(swarm: &Swarm, network_id: &NetworkId) -> Result<Vec<Value>
     Ok(tasks.iter().filter_map(shown).collect())
 }
 
-/// Finds a bridge network by its name, id, or a unique prefix of its id.
+/// Finds a bridge network of this node.
 fn bridge(engine: &Engine, reference: &str) -> Option<Arc<v1::LocalNetwork>> {
-    let networks = engine.networks().list();
-    let exact = networks.iter().find(|network| network.id == reference || network.name == reference);
-    let mut begins = networks.iter().filter(|network| !reference.is_empty() && network.id.starts_with(reference));
+    find(&engine.networks().list(), reference, |network| (&network.id, &network.name))
+}
+
+/// On a worker, finds a network of the swarm that it is on.
+fn assigned(swarm: &Swarm, reference: &str) -> Option<v1::NetworkAssignment> {
+    find(&of_worker(swarm), reference, |network| (&network.id, &network.name))
+}
+
+/// Finds a network by its name, id, or a unique prefix of its id.
+fn find<T: Clone>(networks: &[T], reference: &str, id_and_name: fn(&T) -> (&String, &String)) -> Option<T> {
+    let exact = networks.iter().find(|network| {
+        let (id, name) = id_and_name(network);
+        id == reference || name == reference
+    });
+    let mut begins =
+        networks.iter().filter(|network| !reference.is_empty() && id_and_name(network).0.starts_with(reference));
     let only = || begins.next().filter(|_| begins.next().is_none());
     exact.or_else(only).cloned()
 }
@@ -360,9 +387,10 @@ pub(crate) async fn remove(
             removed => Ok(removed.map(|_| StatusCode::NO_CONTENT)?),
         };
     }
-    let Some(control) = swarm.cluster.control() else {
+    if swarm.cluster.control().is_none() && assigned(&swarm, &reference).is_none() {
         return Err(ApiError::not_found(format!("network {reference} not found")));
-    };
+    }
+    let control = swarm.control().await?;
     let request = v1::GetRequest { reference };
     swarm.retry_during_removal(|| control.remove_network(swarm.call(request.clone()))).await?;
     Ok(StatusCode::NO_CONTENT)

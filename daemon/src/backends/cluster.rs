@@ -77,6 +77,10 @@ impl Cluster for ClusterBackend {
         self.0.swarm_network(id)
     }
 
+    fn assigned_networks(&self) -> Vec<NetworkAssignment> {
+        self.0.member().map(|member| member.worker().assignments().networks().cloned().collect()).unwrap_or_default()
+    }
+
     fn unlock(&self, unlock_key: String) -> BoxFuture<'_, Result<(), ApiError>> {
         let node = Arc::clone(&self.0);
         Box::pin(self.0.run_to_completion(async move { node.unlock(&unlock_key).await }))

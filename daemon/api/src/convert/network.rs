@@ -191,6 +191,29 @@ pub fn network_out(network: &v1::Network) -> Value {
     value
 }
 
+/// A network of the swarm as a worker knows it. The members that only managers know are left out.
+pub(crate) fn assigned_network_out(assigned: v1::NetworkAssignment) -> Value {
+    let v1::NetworkAssignment { id, name, vni, subnet, ingress, internal, driver_options, ipv6, more_subnets } =
+        assigned;
+    let spec = v1::NetworkSpec {
+        annotations: super::annotations(Some(name), None),
+        driver: Some(v1::Driver { name: OVERLAY.to_owned(), options: driver_options }),
+        internal,
+        ingress,
+        ipv6: ipv6.is_some(),
+        ipv6_only: ipv6.as_ref().is_some_and(|ipv6| ipv6.only),
+        ..v1::NetworkSpec::default()
+    };
+    // An assignment repeats the first subnet among the further ones.
+    let more_subnets = more_subnets.into_iter().skip(1).collect();
+    let network = v1::Network { id, spec: Some(spec), vni, subnet, ipv6, more_subnets, ..v1::Network::default() };
+    let mut value = network_out(&network);
+    if let Some(members) = value.as_object_mut() {
+        members.retain(|name, _| !["Attachable", "Created", "Labels"].contains(&name.as_str()));
+    }
+    value
+}
+
 /// A predefined network that exists on each node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalNetwork {

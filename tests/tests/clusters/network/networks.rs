@@ -187,6 +187,14 @@ fn user_containers_can_join_attachable_networks() -> Result<()> {
         eventually(name, || ping("n1", "near", name))?;
     }
     eventually("near", || ping("n2", "far", "near"))?;
+    // A worker knows the networks that it is on, and no others.
+    let known = on("n2", &["network", "ls", "--filter", "driver=overlay", "--format", "{{.Name}}"])?;
+    ensure!(known.contains("open") && !known.contains("closed"), "{known}");
+    let format = "{{.Id}} {{range .IPAM.Config}}{{.Subnet}}{{end}}";
+    let inspect = |node: &str| on(node, &["network", "inspect", "--format", format, "open"]);
+    ensure!(inspect("n2")? == inspect("n1")?);
+    ensure!(on("n2", &["network", "inspect", "open"])?.contains("\"far\""));
+    ensure!(on("n2", &["network", "rm", "open"]).is_err_and(|error| error.to_string().contains("manager")));
     // Tasks find each other by their host names, as members of a cluster do.
     let members = ["service", "create", "--detach", "--name", "members", "--replicas", "2", "--network", "open"];
     cluster

@@ -146,6 +146,10 @@ impl Cluster for Membership {
     fn network(&self, _: &NetworkId) -> v1::NetworkAssignment {
         v1::NetworkAssignment::default()
     }
+
+    fn assigned_networks(&self) -> Vec<v1::NetworkAssignment> {
+        Vec::new()
+    }
 }
 
 fn unsupported<T>() -> BoxFuture<'static, Result<T, ApiError>> {
