@@ -104,7 +104,7 @@ fn the_container_of_a_task_can_be_connected_to_more_networks() -> Result<()> {
         run(&format!("run -d --name on-{network} --network {network} busybox sleep 1000"))?;
     }
     run(
-        "service create -d --name proxy --network own --restart-condition none -p mode=host,published=8090,target=80 busybox httpd -f",
+        "service create -d --name proxy --network own --cap-add NET_ADMIN --restart-condition none -p mode=host,published=8090,target=80 busybox httpd -f",
     )?;
     cluster.wait_for_tasks("n1", "proxy", 1)?;
     let task = run("ps -q --filter name=proxy")?;
@@ -124,6 +124,10 @@ fn the_container_of_a_task_can_be_connected_to_more_networks() -> Result<()> {
         ensure!(["own", "added", "local"].iter().all(|name| listed.contains(name)), "{listed}");
         Ok(())
     };
+    // The networks do not get the names of interfaces that the container has created.
+    for name in ["eth2", "eth3", "eth5"] {
+        run(&format!("exec {task} ip link add {name} type bridge"))?;
+    }
     connect("added")?;
     connect("local")?;
     eventually("the task is on all networks", reaches_all)?;

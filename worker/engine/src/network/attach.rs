@@ -109,24 +109,23 @@ fn allocate(local: &Local, networks: &LocalNetworks, at: &mut LocalAttachment) -
 }
 
 /// The first free link number of a running container. If it has networks of the swarm only, the lowest number that they
-/// leave belongs to the link to the gateway.
-pub(crate) fn free_link(record: &LocalContainer) -> u32 {
+/// leave belongs to the link to the gateway. `taken`: the numbers whose interfaces exist in the container.
+pub(crate) fn free_link(record: &LocalContainer, taken: &BTreeSet<u32>) -> u32 {
     let joined = record.swarm_networks.iter().filter(|attachment| !attachment.service_id.is_empty());
     let swarm = joined.map(|attachment| attachment.link);
     let used: BTreeSet<u32> = record.networks.iter().map(|attachment| attachment.link).chain(swarm).collect();
-    let taken = usize::from(record.networks.is_empty() && !used.is_empty());
-    (0..).filter(|link| !used.contains(link)).nth(taken).unwrap_or_default()
+    let for_gateway = usize::from(record.networks.is_empty() && !used.is_empty());
+    (0..).filter(|link| !used.contains(link)).skip(for_gateway).find(|link| !taken.contains(link)).unwrap_or_default()
 }
 
-/// Attaches a running container to one more network.
+/// Attaches a running container to one more network. `new` has a [`free_link`].
 pub(crate) fn connect(
     local: &mut Local,
     owner: &Owner,
     record: &LocalContainer,
-    new: LocalAttachment,
+    mut new: LocalAttachment,
     networks: &LocalNetworks,
 ) -> Result<Vec<LocalAttachment>> {
-    let mut new = LocalAttachment { link: free_link(record), ..new };
     allocate(local, networks, &mut new)?;
     let mut record = record.clone();
     record.networks.push(new);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_common::Subnet as _;
+use skep_lifecycle::Owner;
 use skep_net_plan::{
     Attachment, Bridge, ConfinedSandbox, Desired, Direct, Network, Overlay, Protocol, PublishedPort, Sandbox, Service,
     Underlay, Upstream,
@@ -132,11 +133,25 @@ fn join(sandbox: &mut Sandbox, attachments: &BTreeMap<String, Attachment>, has_b
 /// Adds the networks that a user has connected to the sandbox of a task. The task's own links keep their names.
 fn extend(sandbox: &mut Sandbox, added: &Sandbox) {
     sandbox.naming.links.clone_from(&added.naming.links);
-    let gateway_link = sandbox.networks.values().map(|attachment| attachment.link + 1).max().unwrap_or_default();
+    let first = first_added_link(sandbox.networks.values());
     for (network, attachment) in &added.networks {
-        let link = gateway_link + 1 + attachment.link;
-        sandbox.networks.insert(network.clone(), Attachment { link, ..attachment.clone() });
+        sandbox.networks.insert(network.clone(), Attachment { link: first + attachment.link, ..attachment.clone() });
     }
+}
+
+/// The networks that a user adds to a task come after its own ones, and after the link to the gateway.
+fn first_added_link<'a>(own: impl Iterator<Item = &'a Attachment>) -> u32 {
+    let gateway_link = own.map(|attachment| attachment.link + 1).max().unwrap_or_default();
+    gateway_link + 1
+}
+
+/// The number of the link to the gateway that a sandbox lacks, and that a further network may give it.
+fn reserved_gateway_link(desired: &Desired, sandbox: &Sandbox) -> Option<u32> {
+    let is_overlay = |id: &String| matches!(desired.networks.get(id).map(Arc::as_ref), Some(Network::Overlay(_)));
+    if sandbox.gateway || !sandbox.networks.keys().all(is_overlay) {
+        return None;
+    }
+    (0..u32::MAX).find(|link| sandbox.networks.values().all(|attachment| attachment.link != *link))
 }
 
 /// The configuration that the driver must apply. `None`: nothing may change yet.
@@ -421,6 +436,24 @@ impl NodeNetwork {
         self.0.parts.lock().local.as_ref().is_some_and(|local| local.sandboxes.contains_key(id))
     }
 
+    /// The number in the name of the interface that link 0 in the record of a container stands for.
+    pub(crate) fn first_interface(&self, sandbox_id: &str, owner: &Owner, container_id: &str) -> u32 {
+        if !owner.is_task() {
+            return 0;
+        }
+        let added = self.0.parts.lock().local.as_ref().and_then(|local| local.sandboxes.get(container_id).cloned());
+        let is_own = |network: &String| added.as_ref().is_none_or(|added| !added.networks.contains_key(network));
+        let desired = Arc::clone(&self.0.desired.borrow());
+        let all = desired.attachments.get(sandbox_id).into_iter().flat_map(|sandbox| &sandbox.networks);
+        first_added_link(all.filter(|(network, _)| is_own(network)).map(|(_, attachment)| attachment))
+    }
+
+    /// The number of the interface to the gateway bridge, if a sandbox has none and a further network may need it.
+    pub(crate) fn reserved_gateway_interface(&self, sandbox_id: &str) -> Option<u32> {
+        let desired = Arc::clone(&self.0.desired.borrow());
+        reserved_gateway_link(&desired, desired.attachments.get(sandbox_id)?)
+    }
+
     /// Removes networks without containers from the kernel after some time.
     pub(crate) fn forget_unused_later(&self) {
         if self.0.forgets.swap(true, Ordering::AcqRel) {
@@ -601,6 +634,7 @@ mod tests {
             let shown = &merged.attachments["c"];
             assert_eq!(shown.networks.keys().collect::<Vec<_>>(), ["near"]);
             assert_eq!((shown.networks["near"].address, shown.gateway), (address, !internal));
+            assert_eq!(reserved_gateway_link(&merged, shown), internal.then_some(1));
         }
     }
 }

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_lifecycle::{Owner, Request};
+use skep_net_plan::Network;
 use skep_proto::v1::{LocalAttachment, LocalContainer, LocalNetwork, LocalNetworkMode, SwarmAttachment};
 use tokio::task::spawn_blocking;
 
+use super::interfaces::DEFAULT_PREFIX;
 use crate::container::Containers;
 use crate::container::state::ContainerEntry;
 use crate::error::{Error, Result};
 use crate::events::NetworkAction;
-use crate::network::bridges::check_own;
+use crate::network::bridges::{check_own, shown};
 use crate::network::{attach, listeners};
 
 const HOST: &str = "host";
@@ -107,6 +109,7 @@ impl Containers {
             return Err(Error::Invalid(text.to_owned()));
         }
         if entry.phase().is_running() {
+            self.check_gateway_interface(&entry).await?;
             self.use_node_resolver(&record).await?;
         }
         let network = match found {
@@ -134,6 +137,11 @@ impl Containers {
                 }
             });
         }
+        let taken = match shown(&network) {
+            Ok(Network::Bridge(bridge)) => self.taken_links(&entry, &bridge.container_links),
+            _ => self.taken_links(&entry, DEFAULT_PREFIX),
+        };
+        let new = LocalAttachment { link: attach::free_link(&record, &taken), ..new };
         let node = &self.0.networks.node;
         let attached =
             node.set_local(|local, _| attach::connect(local, &entry.owner, &record, new, &self.0.networks.local))?;

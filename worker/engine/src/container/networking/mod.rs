@@ -1,6 +1,7 @@
 //! Connects containers to networks, and gives them names, resolvers and links.
 
 pub(super) mod connections;
+mod interfaces;
 pub(super) mod links;
 pub(super) mod port_forward;
 pub(super) mod resolver;

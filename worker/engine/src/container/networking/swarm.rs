@@ -6,6 +6,7 @@ use skep_proto::id::ServiceId;
 use skep_proto::v1::{LocalAttachment, LocalContainer, SwarmAttachment};
 use tracing::Instrument as _;
 
+use super::interfaces::DEFAULT_PREFIX;
 use crate::container::Containers;
 use crate::container::state::ContainerEntry;
 use crate::error::{Error, Result};
@@ -76,7 +77,11 @@ impl Containers {
         // A start renumbers all links. The links to the node's own networks come first.
         let first = u32::try_from(record.networks.len()).unwrap_or(u32::MAX);
         for (number, attachment) in (first..).zip(&record.swarm_networks).filter(|(_, at)| at.service_id.is_empty()) {
-            let link = if runs { attach::free_link(&entry.record()) } else { number };
+            let link = if runs {
+                attach::free_link(&entry.record(), &self.taken_links(entry, DEFAULT_PREFIX))
+            } else {
+                number
+            };
             let mut attachment = SwarmAttachment { link, service_id: skep_proto::id::new(), ..attachment.clone() };
             // Recorded before it exists, because attachments that no container uses are released.
             let noted = attachment.clone();
