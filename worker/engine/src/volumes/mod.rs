@@ -113,10 +113,11 @@ impl Volumes {
             leases::Leases::open(run_dir, stored.found.iter().map(|volume| (&volume.name, volume.lease_epoch)));
         let leases = leases.map_err(|error| Error::failed("the leases of volumes can't be read", &error))?;
         let pool = pool::SubvolumePool::open(&dir);
-        let volumes = stored.found.into_iter().map(|volume| (volume.name.clone(), Arc::new(volume))).collect();
+        let volumes: BTreeMap<_, _> =
+            stored.found.into_iter().map(|volume| (volume.name.clone(), Arc::new(volume))).collect();
+        let swarm = swarm::SwarmSide::open(data_dir.join("removed-volumes"), |name| volumes.contains_key(name));
         let table = Mutex::new(VolumeTable { volumes, ..VolumeTable::default() });
-        let all =
-            Self(Arc::new(Inner { dir, records, table, swarm: swarm::SwarmSide::default(), observer, pool, leases }));
+        let all = Self(Arc::new(Inner { dir, records, table, swarm, observer, pool, leases }));
         if let Err(error) = all.remove_temporary_snapshots() {
             tracing::warn!(%error, "the snapshots of an earlier daemon can't be removed");
         }

@@ -3,10 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skep_common::file;
 use skep_lifecycle::volume::may_create;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{DataVersion, LocalVolume, OwnBackup, VolumeClaim};
@@ -64,22 +66,63 @@ pub struct VolumeInventory {
     pub free_bytes: Option<u64>,
 }
 
-/// The part of [`Volumes`] that is about the swarm. Its lock is never held during a call of the file system.
-#[derive(Debug, Default)]
+/// The part of [`Volumes`] that is about the swarm.
+#[derive(Debug)]
 pub(super) struct SwarmSide {
+    /// Never locked during a call of the file system.
     known: Mutex<Known>,
+    removals: Mutex<RemovalsFile>,
     /// Counts the changes of the inventory.
     changes: watch::Sender<u64>,
     /// The change up to which the managers know the inventory. `None`: nothing reports it.
     reported: watch::Sender<Option<u64>>,
 }
 
+impl SwarmSide {
+    /// Reads the removals that an earlier daemon may not have reported. `exists`: whether a volume has a record.
+    pub(super) fn open(path: PathBuf, exists: impl Fn(&str) -> bool) -> Self {
+        let names: Vec<String> =
+            std::fs::read_to_string(&path).unwrap_or_default().lines().map(str::to_owned).collect();
+        let removed = names.iter().filter(|name| !exists(name)).cloned().collect();
+        Self {
+            known: Mutex::new(Known { removed, ..Known::default() }),
+            removals: Mutex::new(RemovalsFile { path, names }),
+            changes: watch::Sender::default(),
+            reported: watch::Sender::default(),
+        }
+    }
+}
+
+/// The copy of [`VolumeInventory::removed`] on disk, with one name in each line.
+#[derive(Debug)]
+struct RemovalsFile {
+    path: PathBuf,
+    names: Vec<String>,
+}
+
+impl RemovalsFile {
+    /// Blocks. After an error, the next inventory tries again.
+    fn save(&mut self, names: &[String]) {
+        if self.names == names {
+            return;
+        }
+        let saved = match names {
+            [] => file::remove_durably(&self.path),
+            _ => file::replace_durably(&self.path, names.join("\n").as_bytes()),
+        };
+        match saved {
+            Ok(()) => self.names = names.to_vec(),
+            Err(error) => tracing::warn!(%error, "the list of removed volumes can't be written"),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Known {
     /// `None`: the node is in no swarm, or has not heard from its managers.
     claims: Option<VolumeClaims>,
-    /// Claimed volumes that a user has removed. If the daemon ends before the managers know, they count as missing,
-    /// which is safe.
+    /// Claimed volumes that a user has removed. Each inventory saves them, because the daemon may end before the
+    /// managers know. If that fails, they count as missing, which is safe.
     removed: BTreeSet<String>,
     /// Volumes whose data the managers have stopped to expect here since the last inventory.
     released: BTreeSet<String>,
@@ -186,7 +229,13 @@ impl Volumes {
     /// The daemon stops.
     pub async fn inventory(&self) -> Result<VolumeInventory> {
         let this = self.clone();
-        Ok(spawn_blocking(move || this.take_inventory()).await?)
+        let take = move || {
+            let mut removals = this.0.swarm.removals.lock();
+            let inventory = this.take_inventory();
+            removals.save(&inventory.removed);
+            inventory
+        };
+        Ok(spawn_blocking(take).await?)
     }
 
     fn take_inventory(&self) -> VolumeInventory {

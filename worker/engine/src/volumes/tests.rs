@@ -81,6 +81,33 @@ async fn lost_data_of_the_swarm_is_not_replaced_by_an_empty_directory() {
 }
 
 #[tokio::test]
+async fn the_next_daemon_reports_a_removal_until_the_claim_ends_or_the_volume_is_created_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let claim = |name: &&str| ((*name).to_owned(), v1::VolumeClaim { has_data: true, ..v1::VolumeClaim::default() });
+    let restart = |claimed: &[&str]| {
+        let volumes = open(dir.path()).unwrap();
+        volumes.set_claims(Some(claimed.iter().map(claim).collect()));
+        volumes
+    };
+    let names = ["data", "files"];
+    let volumes = restart(&names);
+    for name in names {
+        volumes.insert(volume(name)).unwrap();
+        volumes.remove(name).await.unwrap();
+    }
+    volumes.inventory().await.unwrap();
+    assert_eq!(restart(&names).inventory().await.unwrap().removed, names);
+
+    // Data that is lost afterwards is missing, and not removed.
+    restart(&names).insert(volume("files")).unwrap();
+    std::fs::remove_dir(volumes.mountpoint("files")).unwrap();
+    assert_eq!(restart(&names).inventory().await.unwrap().removed, ["data"]);
+
+    restart(&[]).inventory().await.unwrap();
+    assert!(restart(&names).inventory().await.unwrap().removed.is_empty());
+}
+
+#[tokio::test]
 async fn a_missing_volume_ends_with_its_claim() {
     let dir = tempfile::tempdir().unwrap();
     let (volumes, names) = (open(dir.path()).unwrap(), ["kept", "lost"]);
