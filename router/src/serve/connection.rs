@@ -49,8 +49,8 @@ pub(super) async fn serve(state: Arc<ServerState>, accepted: Accepted) -> io::Re
     let Accepted { stream, peer, has_tls, thread, share: _share } = accepted;
     let (stream, sender, is_http2) =
         Box::pin(timeout(state.limits.head, greet(&state, stream, peer, has_tls))).await??;
-    let (activity, upgraded, discarded) = Default::default();
-    let client = Arc::new(ClientConnection { state, sender, thread, activity, upgraded, discarded });
+    let (activity, upgraded, unread) = Default::default();
+    let client = Arc::new(ClientConnection { state, sender, thread, activity, upgraded, unread });
     if is_http2 {
         serve_http2(&client, stream).await;
         return Ok(());

@@ -4,17 +4,15 @@ use std::convert::Infallible;
 use std::error::Error;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::future::BoxFuture;
 use http::header::{CONNECTION, CONTENT_LENGTH, LOCATION, SET_COOKIE, TRANSFER_ENCODING, UPGRADE, VARY};
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
-use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Incoming};
 use hyper::upgrade::Upgraded;
 use parking_lot::Mutex;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::activity::Activity;
 use super::authenticate;
@@ -27,13 +25,8 @@ use crate::rules::framing::Framing;
 use crate::rules::headers::{self, Provenance, Sender, has_item, items, media_type, value};
 use crate::rules::rejection::Rejection;
 use crate::rules::{etag, preflight, upgrade};
-use crate::tasks::{Balancer, Choice, ClientIdentity, Delivery, Lease, Upload, deliver};
+use crate::tasks::{Balancer, Choice, ClientIdentity, Delivery, Lease, UnreadBodies, Upload, deliver};
 use crate::traffic::CountedRequest;
-
-/// How long, and how much of the body, a refused HTTP/2 request is still read: more than a client sends before it has
-/// the response.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
-const MAX_DISCARDED: usize = 4 << 20;
 
 /// What the requests of one connection share.
 pub(super) struct ClientConnection {
@@ -43,9 +36,7 @@ pub(super) struct ClientConnection {
     pub(super) activity: Arc<Mutex<Activity>>,
     /// The connection to the task that has accepted an upgrade.
     pub(super) upgraded: Mutex<Option<Upgraded>>,
-    /// The tasks that read the bodies of refused HTTP/2 requests. Each keeps its stream open, so the limit of streams
-    /// applies.
-    pub(super) discarded: Mutex<Vec<AbortOnDropHandle<()>>>,
+    pub(super) unread: Arc<UnreadBodies>,
 }
 
 /// A request that has passed the rules of its service, with its task and the settings of that service.
@@ -90,8 +81,8 @@ pub(super) fn answer(
         let began = Instant::now();
         let (head, mut body) = request.map(Some).into_parts();
         let result = client.respond(head, &mut body, &mut open).await;
-        if let Some(body) = body.filter(|body| !is_http1 && !body.is_end_stream()) {
-            client.discard(body);
+        if let Some(body) = body.filter(|_| !is_http1) {
+            client.unread.discard(body);
         }
         let closes =
             may_be_tunnel || client.state.is_retired() || result.as_ref().is_err_and(|rejection| rejection.closes());
@@ -121,18 +112,6 @@ pub(super) fn answer(
 }
 
 impl ClientConnection {
-    /// Dropping the body would reset its stream right after the response, and some clients then lose that response.
-    fn discard(&self, body: Incoming) {
-        let read = async move {
-            let mut rest = Limited::new(body, MAX_DISCARDED);
-            let _ =
-                tokio::time::timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = rest.frame().await {} }).await;
-        };
-        let mut tasks = self.discarded.lock();
-        tasks.retain(|task| !task.is_finished());
-        tasks.push(AbortOnDropHandle::new(tokio::spawn(read)));
-    }
-
     /// Takes the body if the request is admitted.
     async fn respond(
         &self,
@@ -215,7 +194,7 @@ impl ClientConnection {
         if let Some(body) = body.take() {
             // A gRPC stream may be silent for any time.
             let stall = (!passage.is_grpc).then_some(self.state.limits.client_stall);
-            *upload = Some(Upload::new(body, head.version, max_body, stall).await?);
+            *upload = Some(Upload::new(body, head.version, max_body, stall, &self.unread).await?);
         }
         if passage.upgrade.is_some() && !self.framing(|framing| framing.ends_with(open.number)) {
             return Err(Rejection::Upgrade);

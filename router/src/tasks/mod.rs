@@ -18,4 +18,4 @@ pub(crate) use ready::ReadyTasks;
 pub(crate) use send::{Delivery, deliver};
 pub(crate) use task::Lease;
 pub use tls::task_connector;
-pub(crate) use upload::{Stall, Upload};
+pub(crate) use upload::{Stall, UnreadBodies, Upload};

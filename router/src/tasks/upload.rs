@@ -2,18 +2,46 @@
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::Version;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use tokio::time::{Sleep, sleep};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::time::{Sleep, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::limits::MAX_KEPT;
 use crate::rules::rejection::Rejection;
+
+/// How long, and how much of it, a body that no task takes is still read: more than a client sends before it has the
+/// response.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_DISCARDED: usize = 4 << 20;
+
+/// Reads the rest of the HTTP/2 bodies of one connection that the router has refused, or that a task has not read.
+/// Dropping such a body would reset its stream right after the response, and some clients then lose that response. Each
+/// keeps its stream open, so the limit of streams applies.
+#[derive(Default)]
+pub(crate) struct UnreadBodies(Mutex<Vec<AbortOnDropHandle<()>>>);
+
+impl UnreadBodies {
+    pub(crate) fn discard(&self, body: Incoming) {
+        // An upload may be dropped after its thread has stopped serving.
+        let Some(runtime) = Handle::try_current().ok().filter(|_| !body.is_end_stream()) else { return };
+        let reader = runtime.spawn(async move {
+            let mut rest = Limited::new(body, MAX_DISCARDED);
+            let _ = timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = rest.frame().await {} }).await;
+        });
+        let mut readers = self.0.lock();
+        readers.retain(|reader| !reader.is_finished());
+        readers.push(AbortOnDropHandle::new(reader));
+    }
+}
 
 /// Limits the time for which a body has no data.
 pub(crate) struct Stall {
@@ -50,7 +78,9 @@ pub(crate) enum Upload {
 }
 
 pub(crate) struct StreamedUpload {
-    body: Incoming,
+    /// `None` only while this is dropped.
+    body: Option<Incoming>,
+    unread: Weak<UnreadBodies>,
     version: Version,
     allowed: u64,
     stall: Stall,
@@ -67,14 +97,15 @@ impl Upload {
         version: Version,
         max_body: Option<u64>,
         stall: Option<Duration>,
+        unread: &Arc<UnreadBodies>,
     ) -> Result<Self, Rejection> {
         if body.is_end_stream() {
             return Ok(Self::empty());
         }
         let is_small = stall.is_some() && body.size_hint().exact().is_some_and(|length| length <= MAX_KEPT);
         let (allowed, stall) = (max_body.unwrap_or(u64::MAX), Stall::new(stall));
-        let mut upload =
-            Self::Streamed(Box::new(StreamedUpload { body, version, allowed, stall, progress: Arc::default() }));
+        let (body, unread, progress) = (Some(body), Arc::downgrade(unread), Arc::default());
+        let mut upload = Self::Streamed(Box::new(StreamedUpload { body, unread, version, allowed, stall, progress }));
         if !is_small {
             return Ok(upload);
         }
@@ -103,10 +134,11 @@ impl Upload {
 
 impl StreamedUpload {
     fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Rejection>> {
-        let polled = Pin::new(&mut self.body).poll_frame(context);
+        let body = self.body.as_mut().ok_or(Rejection::Framing)?;
+        let polled = Pin::new(&mut *body).poll_frame(context);
         let frame = ready!(self.stall.check(context, polled)).ok_or(Rejection::SlowClient)?;
         // hyper reports a stream that was reset with NO_ERROR as complete.
-        if frame.is_none() && self.version == Version::HTTP_2 && !self.body.is_end_stream() {
+        if frame.is_none() && self.version == Version::HTTP_2 && !body.is_end_stream() {
             return Poll::Ready(Err(Rejection::Framing));
         }
         // Trailers are dropped: some servers add them to the headers, where they would replace those of the router.
@@ -115,6 +147,17 @@ impl StreamedUpload {
             self.allowed.checked_sub(data.as_ref().map_or(0, Bytes::len) as u64).ok_or(Rejection::TooLarge)?;
         self.progress.has_moved.store(true, Relaxed);
         Poll::Ready(Ok(data))
+    }
+}
+
+impl Drop for StreamedUpload {
+    fn drop(&mut self) {
+        if self.version == Version::HTTP_2
+            && let Some(unread) = self.unread.upgrade()
+            && let Some(body) = self.body.take()
+        {
+            unread.discard(body);
+        }
     }
 }
 
@@ -139,7 +182,7 @@ impl Body for Upload {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Kept(body) => body.size_hint(),
-            Self::Streamed(stream) => stream.body.size_hint(),
+            Self::Streamed(stream) => stream.body.as_ref().map(Body::size_hint).unwrap_or_default(),
         }
     }
 }

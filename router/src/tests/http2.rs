@@ -113,6 +113,21 @@ async fn a_refused_upload_is_not_reset_before_its_client_can_read_the_response()
 }
 
 #[tokio::test]
+async fn an_upload_that_its_task_answers_early_is_not_reset_either() -> Result<()> {
+    let task = ManualTask::new().await?;
+    let rig = Rig::new(config([site("a", &[task.address])]))?;
+    let mut client = connect(&rig, &[request(1, END_HEADERS, "/", &[]), frame(DATA, 0, 1, b"part")]).await?;
+    drop(task.answer("HTTP/1.1 413 Content Too Large\r\nConnection: close\r\nContent-Length: 2\r\n\r\nno").await?);
+    assert_eq!(next(&mut client, &[DATA, RESET]).await?, b"no");
+    // Each round trip lets the router notice that the task has closed its connection.
+    for flags in [0, 0, 0, END_STREAM] {
+        client.send([frame(DATA, flags, 1, b"rest"), frame(PING, 0, 0, b"12345678")].concat()).await?;
+        assert_eq!(next(&mut client, &[PING, RESET]).await?, b"12345678");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn floods_of_resets_and_continuations_end_the_connection() -> Result<()> {
     const ENHANCE_YOUR_CALM: u8 = 11;
     let rig = Rig::new(config([]))?;
