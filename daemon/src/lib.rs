@@ -148,7 +148,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         servers.spawn(when_loaded(
             loaded.clone(),
             skep_api::serve(api.clone(), kept.listen(path)?, |stream, _| {
-                ClientOrigin::User(listeners::caller::local_user(stream))
+                ClientOrigin::User(listeners::caller::local_user(stream.writer().as_ref()))
             }),
         ));
     }

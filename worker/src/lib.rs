@@ -58,6 +58,7 @@ pub mod registration;
 pub mod reports;
 mod router;
 mod session;
+mod socket_reader;
 mod sockets;
 mod standby;
 mod state;
@@ -113,6 +114,7 @@ pub use facts::{Facts, FactsHold};
 pub use images::FetchError;
 pub use leftovers::remove_leftovers;
 pub use skep_netdrv as netdrv;
+pub use socket_reader::SocketReader;
 
 /// How long the tasks' supervisors may take to end with the daemon.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

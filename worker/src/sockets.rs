@@ -25,6 +25,7 @@ use tokio_util::io::ReaderStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Connector;
+use crate::socket_reader::SocketReader;
 
 /// The most connections of one task; further ones wait. Each is a connection to a manager.
 const MAX_CONNECTIONS: usize = 32;
@@ -123,7 +124,8 @@ impl Relay {
     async fn carry(mut self, client: UnixStream, id: OwnedTaskId) -> Result<(), RelayError> {
         let (reader, mut writer) = client.into_split();
         let mut request = tonic::Request::new(
-            ReaderStream::new(reader).filter_map(|read| std::future::ready(read.ok().map(|data| ApiData { data }))),
+            ReaderStream::new(SocketReader(reader))
+                .filter_map(|read| std::future::ready(read.ok().map(|data| ApiData { data }))),
         );
         request.metadata_mut().insert(CALLING_TASK, id.as_str().parse()?);
         let manager = tokio::time::timeout(OPEN_TIMEOUT, self.connected.wait_for(Option::is_some))

@@ -12,9 +12,30 @@ use anyhow::{Context, Result};
 use listenfd::ListenFd;
 use sd_notify::NotifyState;
 use skep_common::Hinted;
+use skep_worker::SocketReader;
+use tokio::io::Join;
+use tokio::net::unix::{OwnedWriteHalf, SocketAddr};
 
 /// Members of this group may use Docker's socket, and this one.
 const GROUP: &str = "docker";
+
+/// Accepts clients for [`skep_api::serve`].
+pub(crate) struct ApiSocket(tokio::net::UnixListener);
+
+impl axum::serve::Listener for ApiSocket {
+    type Io = Join<SocketReader, OwnedWriteHalf>;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Self::Io, SocketAddr) {
+        let (stream, address) = axum::serve::Listener::accept(&mut self.0).await;
+        let (reader, writer) = stream.into_split();
+        (tokio::io::join(SocketReader(reader), writer), address)
+    }
+
+    fn local_addr(&self) -> std::io::Result<SocketAddr> {
+        self.0.local_addr()
+    }
+}
 
 /// The sockets that systemd has kept.
 pub(crate) struct KeptSockets(Vec<UnixListener>);
@@ -29,7 +50,7 @@ impl KeptSockets {
 
     /// Returns the kept socket with this path, or binds a new one, and gives it to root and the group `docker`.
     /// Replaces the socket file of an earlier daemon.
-    pub(crate) fn listen(&mut self, path: &Path) -> Result<tokio::net::UnixListener> {
+    pub(crate) fn listen(&mut self, path: &Path) -> Result<ApiSocket> {
         let shown = path.display();
         let is_same = |socket: &UnixListener| socket.local_addr().is_ok_and(|own| own.as_pathname() == Some(path));
         let listener = match self.0.iter().position(is_same).filter(|_| path.exists()) {
@@ -49,7 +70,7 @@ impl KeptSockets {
         // Programs that the daemon starts must not inherit it.
         rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::CLOEXEC)?;
         listener.set_nonblocking(true)?;
-        tokio::net::UnixListener::from_std(listener).with_context(|| format!("can't listen on {shown}"))
+        tokio::net::UnixListener::from_std(listener).map(ApiSocket).with_context(|| format!("can't listen on {shown}"))
     }
 }
 
