@@ -12,10 +12,13 @@ use skep_proto::v1::{FindPortOwnersRequest, FindPortOwnersResponse, ImageHolder,
 use crate::images::Images;
 use crate::network_config;
 
-/// How long a node may take to answer. A node that doesn't answer may be down, and is ignored.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long a node may take to answer. A busy node needs seconds to search its processes. One that is silent for longer
+/// is about to count as down, and is ignored.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long all nodes together may take.
-const TOTAL_TIMEOUT: Duration = Duration::from_secs(1);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a node checks its paths. It leaves time for the rest of the answer.
+const PATHS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most nodes that are asked at once.
 const MAX_PARALLEL: usize = 64;
 /// Size limit of an answer in bytes: enough for the most ports that a service can publish.
@@ -28,7 +31,7 @@ pub(crate) async fn here(
 ) -> FindPortOwnersResponse {
     // A path may be on a network file system that hangs.
     let missing_paths =
-        tokio::time::timeout(ANSWER_TIMEOUT, skep_engine::missing_paths(paths)).await.unwrap_or_default();
+        tokio::time::timeout(PATHS_TIMEOUT, skep_engine::missing_paths(paths)).await.unwrap_or_default();
     let container = |port: &PortConfig| Some(PortOwner { port: port.published_port, owner: engine.publisher(port)? });
     let mut owners: Vec<PortOwner> = ports.iter().filter_map(container).collect();
     let wanted: BTreeSet<_> = ports.iter().flat_map(network_config::node_ports).collect();
