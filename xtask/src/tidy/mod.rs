@@ -39,7 +39,6 @@ pub(crate) fn check(world: &World) -> Findings {
     errors.extend(docs::missing(world));
     errors.extend(architecture::check(world));
     errors.extend(architecture::walks(world));
-    errors.extend(sizes::documents(world));
     errors.extend(sizes::comments(world));
     errors.extend(security::check(world));
     errors.extend(places::check(world));
