@@ -141,7 +141,7 @@ test-dockerfiles: setup-test compile-tests ## build real Dockerfiles beside Dock
 	@$(SETUP) packages debootstrap
 	$(CLUSTER_TESTS) dockerfiles:: -- --ignored --nocapture
 
-test-programs: setup-test compile-tests ## run Ansible, testcontainers, buildx and Traefik (root)
+test-programs: setup-test compile-tests ## run Ansible, OpenTofu, testcontainers, buildx and Traefik (root)
 	@$(SETUP) programs
 	$(CLUSTER_TESTS) tools:: -- --include-ignored --nocapture
 

@@ -140,12 +140,21 @@ setup_install() {
 }
 
 setup_programs() {
-    ansible=12.3.0 for_python=4.15.0 for_node=10.28.0 buildx=0.34.1
+    ansible=12.3.0 for_python=4.15.0 for_node=10.28.0 buildx=0.34.1 tofu=1.11.5 provider=4.2.0
     client ansible "$ansible" from_pypi "ansible==$ansible" "docker==$python_sdk" jsondiff pyyaml
     client testcontainers-python "$for_python" from_pypi "testcontainers==$for_python"
     client testcontainers-node "$for_node" from_npm "testcontainers@$for_node"
+    client opentofu "$tofu-$provider" opentofu_with_provider "$tofu" "$provider"
     client current-buildx "$buildx" from_conda docker-buildx "$buildx" .
     client traefik "$traefik" from_conda traefik "$traefik" bin
+}
+
+# $1: the version of OpenTofu, $2: that of its Docker provider.
+opentofu_with_provider() {
+    conda unpack opentofu "$1" tofu-package && conda unpack terraform-provider-docker "$2" provider-package &&
+        mkdir providers && cp tofu-package/bin/tofu . &&
+        find provider-package -type f -name 'terraform-provider-docker_*' -exec cp {} providers \; &&
+        rm -rf tofu-package provider-package
 }
 
 setup_bench() {

@@ -331,6 +331,16 @@ fn privileges_in(model: models::TaskSpecContainerSpecPrivileges) -> Result<v1::P
     })
 }
 
+/// Removes the modes that ask for the default seccomp and AppArmor profiles. Their absence means the same.
+pub(super) fn remove_default_profiles(privileges: &mut models::TaskSpecContainerSpecPrivileges) {
+    if let Some(seccomp) = &mut privileges.seccomp {
+        seccomp.mode.take_if(|mode| *mode == models::TaskSpecContainerSpecPrivilegesSeccompModeEnum::DEFAULT);
+    }
+    if let Some(apparmor) = &mut privileges.app_armor {
+        apparmor.mode.take_if(|mode| *mode == models::TaskSpecContainerSpecPrivilegesAppArmorModeEnum::DEFAULT);
+    }
+}
+
 fn selinux_in(context: models::TaskSpecContainerSpecPrivilegesSeLinuxContext) -> Result<Vec<String>, Error> {
     let parts = [("user", context.user), ("role", context.role), ("type", context.typ), ("level", context.level)];
     let given = parts.into_iter().filter_map(|(part, value)| Some((part, value.filter(|value| !value.is_empty())?)));
@@ -370,12 +380,12 @@ fn privileges_out(privileges: &v1::Privileges) -> models::TaskSpecContainerSpecP
     use models::TaskSpecContainerSpecPrivilegesSeccompModeEnum as Mode;
     let profile = some_text(&privileges.seccomp_profile).map(|profile| STANDARD.encode(profile));
     let mode = match (privileges.seccomp_unconfined, &profile) {
-        (true, _) => Mode::UNCONFINED,
-        (false, Some(_)) => Mode::CUSTOM,
-        (false, None) => Mode::DEFAULT,
+        (true, _) => Some(Mode::UNCONFINED),
+        (false, Some(_)) => Some(Mode::CUSTOM),
+        (false, None) => None,
     };
     models::TaskSpecContainerSpecPrivileges {
-        seccomp: Some(models::TaskSpecContainerSpecPrivilegesSeccomp { mode: Some(mode), profile }),
+        seccomp: mode.map(|mode| models::TaskSpecContainerSpecPrivilegesSeccomp { mode: Some(mode), profile }),
         no_new_privileges: Some(privileges.no_new_privileges),
         app_armor: (privileges.apparmor == "unconfined").then_some(models::TaskSpecContainerSpecPrivilegesAppArmor {
             mode: Some(models::TaskSpecContainerSpecPrivilegesAppArmorModeEnum::DISABLED),

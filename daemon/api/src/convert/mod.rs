@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod container_spec;
 pub(crate) mod container_update;
 pub(crate) mod endpoint;
+mod inert_fields;
 pub(crate) mod inspect;
 pub(crate) mod job_runs;
 pub mod local_container;

@@ -11,8 +11,8 @@ use skep_proto::v1::{self, service_spec::Mode};
 
 use super::network::Networks;
 use super::{
-    Error, annotations, created, endpoint, job_runs, labels_of, lossless, name_of, signed, task, task_spec, unsigned,
-    updated, version, write,
+    Error, annotations, container_spec, created, endpoint, inert_fields, job_runs, labels_of, lossless, name_of,
+    signed, task, task_spec, unsigned, updated, version, write,
 };
 use crate::protocol::clock::rfc3339;
 
@@ -28,6 +28,28 @@ pub fn spec_in(model: models::ServiceSpec) -> Result<v1::ServiceSpec, Error> {
     Ok(spec)
 }
 
+/// Like [`spec_in`], for a client that reads the spec back: [`service_out`] then also has what was sent without an
+/// effect.
+///
+/// # Errors
+/// See [`spec_in`].
+pub(crate) fn sent_spec_in(model: models::ServiceSpec) -> Result<v1::ServiceSpec, Error> {
+    let sent = write(&model);
+    let spec = spec_in(model)?;
+    Ok(v1::ServiceSpec { inert_fields: inert_fields::find(&sent, &write(&spec_out(&spec))), ..spec })
+}
+
+/// A spec as its client has sent it.
+fn sent_spec_out(spec: &v1::ServiceSpec) -> models::ServiceSpec {
+    let converted = spec_out(spec);
+    if spec.inert_fields.is_empty() {
+        return converted;
+    }
+    let mut sent = write(&converted);
+    inert_fields::restore(&spec.inert_fields, &mut sent);
+    serde_json::from_value(sent).unwrap_or(converted)
+}
+
 /// Moves `Networks` into the task template, where older clients do not put it, and removes fields without a meaning in
 /// Skep.
 fn normalised(mut model: models::ServiceSpec) -> models::ServiceSpec {
@@ -38,8 +60,9 @@ fn normalised(mut model: models::ServiceSpec) -> models::ServiceSpec {
     }
     // The order of networks has no meaning.
     task.networks.iter_mut().for_each(|networks| networks.sort_by_key(task_spec::is_bridge));
-    let container = task.container_spec.as_mut();
-    for mount in container.and_then(|container| container.mounts.as_mut()).into_iter().flatten() {
+    let Some(container) = &mut task.container_spec else { return model };
+    container.privileges.iter_mut().for_each(container_spec::remove_default_profiles);
+    for mount in container.mounts.iter_mut().flatten() {
         // Consistency modes are for Docker Desktop.
         mount.consistency = None;
         // Stack files with `volumes: [data]` mean a volume without a name.
@@ -68,6 +91,7 @@ fn from_model(model: models::ServiceSpec) -> Result<v1::ServiceSpec, Error> {
         update: model.update_config.map(update_in).transpose()?,
         rollback: model.rollback_config.and_then(|rollback| same_content(&rollback)).map(update_in).transpose()?,
         endpoint,
+        inert_fields: inert_fields::InertFields::new(),
     })
 }
 
@@ -180,7 +204,8 @@ pub fn service_out(
     counts: Option<&v1::ServiceView>,
 ) -> Service {
     let meta = service.meta.as_ref();
-    let shown = |spec: &v1::ServiceSpec| if defaults { spec_out(&with_defaults(spec)) } else { spec_out(spec) };
+    let shown =
+        |spec: &v1::ServiceSpec| if defaults { sent_spec_out(&with_defaults(spec)) } else { sent_spec_out(spec) };
     Service {
         id: service.id.clone(),
         version: version(meta).unwrap_or_default(),
@@ -258,7 +283,9 @@ fn with_defaults(spec: &v1::ServiceSpec) -> v1::ServiceSpec {
         spec.update.get_or_insert(update);
         spec.rollback.get_or_insert(update);
     }
-    spec.endpoint.get_or_insert_default();
+    for config in spec.update.iter_mut().chain(&mut spec.rollback).filter(|config| config.monitor_ns == 0) {
+        config.monitor_ns = update.monitor_ns;
+    }
     task_spec::fill_defaults(spec.task.get_or_insert_default());
     spec
 }

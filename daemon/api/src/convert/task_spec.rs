@@ -119,17 +119,19 @@ fn resources_out(spec: &v1::TaskSpec) -> Option<models::TaskSpecResources> {
     let resources = spec.resources.unwrap_or_default();
     let limits = resources.limits.unwrap_or_default();
     let reservations = resources.reservations.unwrap_or_default();
+    let limits = models::Limit {
+        nano_cpus: some_number(limits.nano_cpus),
+        memory_bytes: some_number(limits.memory_bytes),
+        pids: some_number(resources.pids_limit),
+    };
+    let reservations = models::ResourceObject {
+        nano_cpus: some_number(reservations.nano_cpus),
+        memory_bytes: some_number(reservations.memory_bytes),
+        generic_resources: some_each(&spec.generic_resources, generic_out),
+    };
     Some(models::TaskSpecResources {
-        limits: Some(models::Limit {
-            nano_cpus: some_number(limits.nano_cpus),
-            memory_bytes: some_number(limits.memory_bytes),
-            pids: some_number(resources.pids_limit),
-        }),
-        reservations: Some(models::ResourceObject {
-            nano_cpus: some_number(reservations.nano_cpus),
-            memory_bytes: some_number(reservations.memory_bytes),
-            generic_resources: some_each(&spec.generic_resources, generic_out),
-        }),
+        limits: (limits != models::Limit::default()).then_some(limits),
+        reservations: (reservations != models::ResourceObject::default()).then_some(reservations),
         swap_bytes: some_number(resources.memory_swap_bytes),
         memory_swappiness: None,
     })

@@ -572,6 +572,7 @@ proptest! {
                     name: String::new(), protocol, target_port, published_port, mode, ..Default::default()
                 }).collect(),
             }),
+            ..Default::default()
         };
         prop_assert_eq!(parsed(service::spec_in, &spec_json(&spec)).unwrap(), spec);
     }

@@ -140,7 +140,7 @@ pub(crate) async fn create(
     JsonBody(body): JsonBody<ServiceSpec>,
 ) -> Result<Response, ApiError> {
     let control = swarm.control().await?;
-    let (id, mut spec) = (skep_proto::id::new(), convert::service::spec_in(body)?);
+    let (id, mut spec) = (skep_proto::id::new(), convert::service::sent_spec_in(body)?);
     swarm.adopt(&mut spec.annotations);
     let resolver = resolver.for_caller(swarm.caller.permit());
     admission::service(&swarm, &*resolver, &mut spec, None, &headers).await?;
@@ -264,7 +264,7 @@ pub(crate) async fn update(
     };
     let mut spec = match body {
         _ if rollback => None,
-        Some(body) => Some(convert::service::spec_in(body)?),
+        Some(body) => Some(convert::service::sent_spec_in(body)?),
         None => return Err(ApiError::bad_request("invalid JSON: the request has no body")),
     };
     let (mut warning, mut port_warning) = (None, None);

@@ -158,7 +158,7 @@ pub fn read(body: Value) -> Result<Import, Error> {
 }
 
 fn service(object: ImportedObject) -> Result<v1::Service, Reason> {
-    let mut spec = convert::service::spec_in(model(object.spec)?)?;
+    let mut spec = convert::service::sent_spec_in(model(object.spec)?)?;
     if let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) {
         container.registry_auth = object.registry_auth;
     }

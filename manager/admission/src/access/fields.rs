@@ -107,7 +107,7 @@ pub(super) fn lengths(spec: &ServiceSpec) -> Result<(), Denial> {
 
 /// Checks a service of a stack.
 pub(super) fn service(spec: &ServiceSpec, stack: &str) -> Result<(), Denial> {
-    let ServiceSpec { annotations: _, task: _, mode: _, update: _, rollback: _, endpoint: _ } = spec;
+    let ServiceSpec { annotations: _, task: _, mode: _, update: _, rollback: _, endpoint: _, inert_fields: _ } = spec;
     let EndpointSpec { mode: _, ports } = spec.endpoint();
     for port in ports {
         let PortConfig {

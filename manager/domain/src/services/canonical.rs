@@ -5,7 +5,7 @@
 //! spellings. The canonical form has one of these ways. It is only compared and never stored, so clients read back what
 //! they wrote, and a rule that a later version adds replaces no task.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use skep_common::container as rules;
@@ -82,6 +82,7 @@ pub fn canonical(spec: &ServiceSpec) -> ServiceSpec {
         update: policy(spec.update.as_ref()),
         rollback: policy(spec.rollback.as_ref()),
         endpoint: without_defaults(Some(endpoint)),
+        inert_fields: BTreeMap::new(),
     }
 }
 

@@ -113,6 +113,7 @@ fn networks_and_services_work_as_with_dockers_own_engine() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut differences = compare(&cluster, "n2", &peer, include_str!("compatibility_networks.txt"), directory.path())?;
     differences.extend(read_back::service_differences(&cluster.lab.socket("n2"), &peer.socket())?);
+    differences.extend(super::declarative::differences(&cluster.lab.socket("n2"), &peer.socket())?);
     drop(peer);
     ensure!(differences.is_empty(), "{} differences:\n{}", differences.len(), differences.join("\n"));
     cluster.down()

@@ -6,6 +6,7 @@ pub(crate) mod clients;
 pub(crate) mod compatibility;
 pub(crate) mod containers;
 pub(crate) mod daemon;
+pub(crate) mod declarative;
 pub(crate) mod docker;
 pub(crate) mod dockerfiles;
 pub(crate) mod many_containers;

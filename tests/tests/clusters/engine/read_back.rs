@@ -104,7 +104,7 @@ fn comparable(value: &Value) -> Value {
 }
 
 /// Adds the members that differ, by their paths.
-fn compare(path: &str, theirs: &Value, ours: &Value, differences: &mut Vec<String>) {
+pub(super) fn compare(path: &str, theirs: &Value, ours: &Value, differences: &mut Vec<String>) {
     if OTHERS.contains(&path) || theirs == ours {
         return;
     }

@@ -1,5 +1,5 @@
-//! Ansible, testcontainers, `docker compose watch`, buildx and Traefik with a node, unmodified. `make test-programs`
-//! fetches and runs those that are too large for `make test`.
+//! Ansible, OpenTofu, testcontainers, `docker compose watch`, buildx and Traefik with a node, unmodified.
+//! `make test-programs` fetches and runs those that are too large for `make test`.
 
 use std::fs;
 use std::path::Path;
@@ -58,6 +58,39 @@ fn a_second_run_of_an_ansible_playbook_changes_nothing() -> Result<()> {
     run(&cluster.lab, &args, &variables)?;
     let second = run(&cluster.lab, &args, &variables)?;
     ensure!(second.contains(" changed=0 "), "{second}");
+    cluster.down()
+}
+
+#[test]
+#[ignore = "large packages: make test-programs"]
+fn the_plan_of_opentofu_is_empty_after_each_apply_and_secrets_rotate() -> Result<()> {
+    let Some(installed) = client("opentofu") else { return Ok(()) };
+    let (cluster, directory) = node("opentofu", Stage::Swarm)?;
+    let directory = directory.path();
+    // The provider adds the digest to an image, and ignores that in its plans only if the name has a slash.
+    cluster.skep("n1", &["tag", "whoami", "example/whoami"])?;
+    fs::write(directory.join("main.tf"), include_str!("../../../clients/opentofu.tf"))?;
+    // With this, OpenTofu needs no `init`, and asks no registry for the provider.
+    let overrides = format!("dev_overrides {{ \"kreuzwerker/docker\" = {:?} }}", installed.join("providers"));
+    let settings = directory.join("tofurc");
+    fs::write(&settings, format!("provider_installation {{\n{overrides}\n}}\n"))?;
+    let tofu = |command: &str, password: &str| {
+        let line = format!(
+            "cd {} && {}/tofu {command} -no-color -var password={password}",
+            directory.display(),
+            installed.display()
+        );
+        run(&cluster.lab, &["sh", "-c", &line], &[("TF_CLI_CONFIG_FILE", &settings)])
+    };
+    for password in ["first", "second"] {
+        tofu("apply -auto-approve", password)?;
+        // The exit code is 2 if the plan has changes.
+        tofu("plan -detailed-exitcode", password)?;
+        ensure!(cluster.skep("n1", &["secret", "ls", "--quiet"])?.lines().count() == 1);
+        cluster.wait_for_tasks("n1", "web", 2)?;
+    }
+    tofu("destroy -auto-approve", "second")?;
+    ensure!(cluster.skep("n1", &["service", "ls", "--quiet"])?.is_empty());
     cluster.down()
 }
 
