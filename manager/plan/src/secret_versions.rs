@@ -1,6 +1,9 @@
 //! Replaces the data of secrets and configs. The new version gets the name, and the services that use the object change
 //! to it by their update policy. The former version stays as long as a task, a rollback or a kept revision
 //! of a stack may need it. It gets the name back if all services return to it.
+//!
+//! A secret or config that is removed while tasks need it becomes a former version too, without a successor. It ends
+//! with the last of these tasks.
 
 use std::time::Duration;
 
@@ -14,7 +17,7 @@ use skep_proto::v1::{Action, Annotations, Config, ConfigSpec, Meta, Secret, Secr
 use skep_state::{Baseline, State};
 
 macro_rules! versions {
-    ($($replace:ident, $restore:ident, $object:ident, $spec:ident, $references:ident, $id:ident, $name:ident, $word:literal;)*) => {$(
+    ($($replace:ident, $remove:ident, $restore:ident, $is_needed:path, $object:ident, $spec:ident, $references:ident, $id:ident, $name:ident, $word:literal;)*) => {$(
         #[doc = concat!("The actions that replace a ", $word, ". `id`: that of the new version.")]
         ///
         /// # Errors
@@ -53,13 +56,32 @@ macro_rules! versions {
             Ok(actions)
         }
 
-        /// Gives a former version its name back, if a service has returned to it from the current version, and no
-        /// service uses the current version.
+        #[doc = concat!("The action that removes a ", $word, ". Its name is free at once, also if its data stays.")]
+        pub fn $remove(state: &State, object: &$object) -> Action {
+            if !$is_needed(state, object.id()) {
+                return Action::remove(object.id(), object.meta().version);
+            }
+            let mut former = object.clone();
+            let annotations = former.spec.get_or_insert_default().annotations.get_or_insert_default();
+            if !annotations.is_former_version() {
+                annotations.mark_former(&object.id);
+            }
+            Action::put(former)
+        }
+
+        /// Gives a former version its name back, if a service has returned to it, and no service uses the current
+        /// version.
         fn $restore(draft: &mut Draft<'_>, former: &$object) {
             let (view, mut restored) = (draft.state.clone(), former.clone());
             restored.spec.get_or_insert_default().annotations.get_or_insert_default().mark_current();
-            let Some(current) = view.$references().find(|other| other.name() == restored.name()) else { return };
             let uses = |spec: &ServiceSpec, id: &str| spec.task().container().$references.iter().any(|used| used.$id == id);
+            if !view.services().any(|service| !service.removing && uses(service.spec(), &former.id)) {
+                return;
+            }
+            let Some(current) = view.$references().find(|other| other.name() == restored.name()) else {
+                draft.rename(restored);
+                return;
+            };
             let has_returned = |service: &Service| {
                 let last = service.history.first().and_then(|revision| revision.spec.as_ref());
                 !service.removing && uses(service.spec(), &former.id) && last.is_some_and(|last| uses(last, &current.id))
@@ -76,8 +98,10 @@ macro_rules! versions {
 }
 
 versions! {
-    replace_secret, restore_secret, Secret, SecretSpec, secrets, secret_id, secret_name, "secret";
-    replace_config, restore_config, Config, ConfigSpec, configs, config_id, config_name, "config";
+    replace_secret, remove_secret, restore_secret, validate::is_secret_needed,
+    Secret, SecretSpec, secrets, secret_id, secret_name, "secret";
+    replace_config, remove_config, restore_config, validate::is_config_needed,
+    Config, ConfigSpec, configs, config_id, config_name, "config";
 }
 
 /// Tracks whether the users of former versions may have changed. Stacks keep many versions, and looking for their users
@@ -127,7 +151,12 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
         Fate::Ends
     };
     for secret in view.former_secrets() {
-        let is_used = || validate::is_secret_used(&view, secret.id());
+        let name = secret.spec().annotations().name_of_versions();
+        let has_successor = || view.find_secret(name).is_ok_and(|current| current.name() == name);
+        let is_used = || match has_successor() {
+            true => validate::is_secret_used(&view, secret.id()),
+            false => validate::is_secret_needed(&view, secret.id()),
+        };
         match fate(draft, secret.spec().annotations(), &secret.id, secret.meta(), &is_used) {
             Fate::Stays => {}
             Fate::MayReturn => restore_secret(draft, secret),
@@ -135,7 +164,12 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
         }
     }
     for config in view.former_configs() {
-        let is_used = || validate::is_config_used(&view, config.id());
+        let name = config.spec().annotations().name_of_versions();
+        let has_successor = || view.find_config(name).is_ok_and(|current| current.name() == name);
+        let is_used = || match has_successor() {
+            true => validate::is_config_used(&view, config.id()),
+            false => validate::is_config_needed(&view, config.id()),
+        };
         match fate(draft, config.spec().annotations(), &config.id, config.meta(), &is_used) {
             Fate::Stays => {}
             Fate::MayReturn => restore_config(draft, config),

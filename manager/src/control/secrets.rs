@@ -27,7 +27,7 @@ macro_rules! handlers {
         $object:ident, $create:ident($create_request:ident), $get:ident,
         $list:ident($list_request:ident) -> $list_response:ident.$field:ident,
         $update:ident($update_request:ident), $remove:ident;
-        $validate:path, $validate_update:path, $replace:path, $validate_removal:path, $find:ident, $all:ident, $visible:expr
+        $validate:path, $validate_update:path, $replace:path, $validate_removal:path, $removal:path, $find:ident, $all:ident, $visible:expr
     ) => {
         /// Creates an object.
         pub(super) async fn $create(
@@ -92,8 +92,7 @@ macro_rules! handlers {
                 let found = state.$find(&request.reference);
                 let found = found.map_err(|e| errors::find(ObjectKind::$object, &request.reference, &e))?;
                 $validate_removal(state, &found).map_err(errors::invalid)?;
-                let version = found.meta().version;
-                Ok((vec![Action::remove(found.id(), version)], Empty {}))
+                Ok((vec![$removal(state, &found)], Empty {}))
             };
             control.change_current(call, plan).await
         }
@@ -104,12 +103,14 @@ handlers! {
     Secret, create_secret(CreateSecretRequest), get_secret,
     list_secrets(ListSecretsRequest) -> ListSecretsResponse.secrets,
     update_secret(UpdateSecretRequest), remove_secret;
-    validate::secret, validate::secret_update, secret_versions::replace_secret, validate::secret_removal, find_secret, secrets, without_data
+    validate::secret, validate::secret_update, secret_versions::replace_secret, validate::secret_removal,
+    secret_versions::remove_secret, find_secret, secrets, without_data
 }
 
 handlers! {
     Config, create_config(CreateConfigRequest), get_config,
     list_configs(ListConfigsRequest) -> ListConfigsResponse.configs,
     update_config(UpdateConfigRequest), remove_config;
-    validate::config, validate::config_update, secret_versions::replace_config, validate::config_removal, find_config, configs, Config::clone
+    validate::config, validate::config_update, secret_versions::replace_config, validate::config_removal,
+    secret_versions::remove_config, find_config, configs, Config::clone
 }

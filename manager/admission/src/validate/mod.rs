@@ -24,12 +24,12 @@ mod usage;
 mod valid;
 mod warnings;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use skep_common::labels::Object;
 use skep_common::{Hinted, Subnet};
+use skep_domain::rollout::Rollout;
 use skep_proto::id::Id;
 use skep_proto::time::duration;
 use skep_proto::v1::{
@@ -51,7 +51,7 @@ pub use ports::manager_address;
 pub use routes::warnings as route_warnings;
 pub use scaling::warning as scaling_warning;
 pub use service::service;
-use usage::{check_unused, users};
+use usage::{User, check_unused, users};
 pub use valid::Valid;
 pub use valid::history;
 pub use warnings::{network_warnings, replica_limit_warning, warnings};
@@ -175,10 +175,16 @@ fn check_size(word: &str, bytes: usize, limit: usize) -> Result<(), Error> {
     Err(invalid("Data", format!("{bytes} bytes are too many: a {word} has {limit} at most")))
 }
 
+/// Whether the specification to which a service would roll back uses something.
+fn used_before(service: &Service, uses: impl Fn(&TaskSpec) -> bool) -> bool {
+    let last = service.history.first().and_then(|revision| revision.spec.as_ref());
+    service.previous_spec.iter().chain(last).any(|spec| uses(spec.task()))
+}
+
 /// Secrets and configs have the same rules, except for their size.
 macro_rules! secrets_and_configs {
     ($($kind:ident, $spec:ident, $word:literal, $limit:expr, $find:ident;
-       $create:ident, $update:ident, $removal:ident, $is_used:ident, $uses:expr;)*) => {
+       $create:ident, $update:ident, $removal:ident, $is_used:ident, $is_needed:ident, $uses:expr;)*) => {
         $(
             #[doc = concat!("Validates a new ", $word, ".")]
             pub fn $create(state: &State, spec: $spec) -> Result<$spec, Error> {
@@ -220,17 +226,26 @@ macro_rules! secrets_and_configs {
             #[doc = concat!("Whether a task uses the ", $word, ", or a rollback of a service would.")]
             pub fn $is_used(state: &State, id: &Id<$kind>) -> bool {
                 let uses: fn(&TaskSpec, &Id<$kind>) -> bool = $uses;
-                let previous = |service: &Arc<Service>| {
-                    let last = service.history.first().and_then(|revision| revision.spec.as_ref());
-                    service.previous_spec.iter().chain(last).any(|spec| uses(spec.task(), id))
-                };
-                state.services().any(previous) || !users(state, UsePeriod::ToStart, |spec| uses(spec, id)).is_empty()
+                let is_used_by = |spec: &TaskSpec| uses(spec, id);
+                state.services().any(|service| used_before(service, is_used_by))
+                    || !users(state, UsePeriod::ToStart, is_used_by).is_empty()
             }
 
-            #[doc = concat!("Checks that no service uses the ", $word, ".")]
+            #[doc = concat!("Whether a task uses the ", $word, ", or the rollback of an unfinished update would.")]
+            pub fn $is_needed(state: &State, id: &Id<$kind>) -> bool {
+                let uses: fn(&TaskSpec, &Id<$kind>) -> bool = $uses;
+                let is_used_by = |spec: &TaskSpec| uses(spec, id);
+                let mut updating = state.services().filter(|service| Rollout::of(service) != Rollout::Done);
+                updating.any(|service| !service.removing && used_before(service, is_used_by))
+                    || !users(state, UsePeriod::ToStart, is_used_by).is_empty()
+            }
+
+            #[doc = concat!("Checks that no service has the ", $word, " in its specification. Old tasks may have it.")]
             pub fn $removal(state: &State, object: &$kind) -> Result<(), Error> {
                 let uses: fn(&TaskSpec, &Id<$kind>) -> bool = $uses;
-                let users = users(state, UsePeriod::ToStart, |spec| uses(spec, object.id()));
+                let staying = state.services().filter(|service| !service.removing);
+                let services = staying.filter(|service| uses(service.spec().task(), object.id()));
+                let users: Vec<User> = services.map(|service| User::of(state, service)).collect();
                 let name = object.name();
                 if ObjectKind::$kind == ObjectKind::Secret {
                     routes::check_secret(state, name, None)?;
@@ -251,10 +266,10 @@ macro_rules! secrets_and_configs {
 
 secrets_and_configs! {
     Secret, SecretSpec, "secret", SECRET_BYTES, find_secret;
-    secret, secret_update, secret_removal, is_secret_used,
+    secret, secret_update, secret_removal, is_secret_used, is_secret_needed,
     |spec, id| spec.container.iter().flat_map(|c| &c.secrets).any(|s| s.secret_id() == id);
 
     Config, ConfigSpec, "config", CONFIG_BYTES, find_config;
-    config, config_update, config_removal, is_config_used,
+    config, config_update, config_removal, is_config_used, is_config_needed,
     |spec, id| spec.container.iter().flat_map(|c| &c.configs).any(|c| c.config_id() == id);
 }

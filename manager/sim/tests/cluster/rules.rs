@@ -271,8 +271,39 @@ fn secrets_and_configs() {
     assert!(matches!(error, validate::Error::InUse(_)), "its service is there to stay");
     w.settle();
     w.remove("web");
-    let error = validate::secret_removal(&w.state, &stored).unwrap_err();
-    assert!(matches!(error, validate::Error::UsersStopping(_)), "{error}");
+    validate::secret_removal(&w.state, &stored).unwrap();
+}
+
+/// A cluster in which the secret `key` is removed right after an update of `web` has dropped it.
+fn with_removed_secret() -> Stepper {
+    let mut w = Stepper::new(1);
+    let data = SecretSpec { annotations: annotations("key"), data: vec![1].into(), ..Default::default() };
+    w.must(vec![Action::put(Secret { id: "secret-id".into(), meta: None, spec: Some(data) })]);
+    w.start("web", with_secret(spec("web", 3), "key"));
+    w.update("web", |spec| container(spec).secrets.clear());
+    let stored = w.state.secret(SecretId::new("secret-id")).unwrap();
+    validate::secret_removal(&w.state, &stored).unwrap();
+    w.must(vec![skep_plan::secret_versions::remove_secret(&w.state, &stored)]);
+    w.settle();
+    assert!(w.state.find_secret("key").is_err(), "its name is free");
+    assert!(w.state.secret(SecretId::new("secret-id")).is_some(), "old tasks may have to restart");
+    w
+}
+
+#[test]
+fn a_secret_that_is_removed_during_an_update_ends_with_its_last_task() {
+    let mut w = with_removed_secret();
+    (0..120).for_each(|_| w.turn(500, 5));
+    assert_eq!((w.ready("web").len(), w.state.secrets().count()), (3, 0));
+}
+
+#[test]
+fn a_rollback_brings_a_removed_secret_back() {
+    let mut w = with_removed_secret();
+    let previous = w.service("web").previous_spec.clone().unwrap();
+    w.update("web", |spec| *spec = previous);
+    (0..120).for_each(|_| w.turn(500, 5));
+    assert_eq!((w.ready("web").len(), w.state.find_secret("key").unwrap().id.as_str()), (3, "secret-id"));
 }
 
 #[test]
