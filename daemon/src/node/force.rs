@@ -18,8 +18,8 @@ use crate::member::{self, ManagerStart, Member};
 use skep_api::ApiError;
 use skep_api::backends::Init;
 
-/// A manager that has lost its leader notices it within this time.
-const LEADER_LOSS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a quorum has to confirm its leader. That is enough for an election among busy managers.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Node {
     /// Makes this manager the only one of a new cluster. Validates the request before it stops the member. Once
@@ -31,7 +31,7 @@ impl Node {
         if let Some(manager) = member.as_ref().and_then(|member| member.manager())
             && manager.raft().members().len() > 1
         {
-            require_no_leader(&manager).await?;
+            require_no_quorum(&manager).await?;
         }
         let given = &request.addresses;
         let interfaces = addresses::interfaces().map_err(internal)?;
@@ -115,16 +115,18 @@ impl Node {
     }
 }
 
-/// Fails while the Raft group has a leader, or if it has removed this node: the other managers would continue as a
-/// second cluster. Waits a moment, because a manager does not notice the loss of the quorum at once.
-async fn require_no_leader(manager: &skep_manager::Manager) -> Result<(), ApiError> {
-    let mut leadership = manager.raft().leadership();
-    match tokio::time::timeout(LEADER_LOSS_TIMEOUT, leadership.wait_for(|leadership| leadership.leader.is_none())).await
-    {
-        Ok(_) => manager.raft().removal().map_or(Ok(()), |error| Err(ApiError::unavailable(error))),
-        Err(_) => Err(ApiError::unavailable(
+/// Fails while the managers have a quorum, or if they have removed this node: the others would continue as a second
+/// cluster. It asks them, because a manager believes in its leader for seconds after the quorum is lost.
+async fn require_no_quorum(manager: &skep_manager::Manager) -> Result<(), ApiError> {
+    let is_confirmed = manager.raft().read_barrier(QUORUM_TIMEOUT).await.is_ok();
+    if let Some(removal) = manager.raft().removal() {
+        return Err(ApiError::unavailable(removal));
+    }
+    if is_confirmed {
+        return Err(ApiError::unavailable(
             "The swarm has a leader and a quorum of managers, so --force-new-cluster is not needed. To remove managers, demote \
              them with `node demote`.",
-        )),
+        ));
     }
+    Ok(())
 }

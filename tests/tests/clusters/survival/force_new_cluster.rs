@@ -21,13 +21,15 @@ fn force_new_cluster_keeps_services_and_old_managers_rejoin() -> Result<()> {
     let outside = cluster.skep("n4", &force).expect_err("a worker has no state");
     assert!(format!("{outside:#}").contains("not a swarm manager"), "{outside:#}");
 
+    // Machines that lose their power send no resets, so n3 has not noticed anything when the command arrives.
+    cluster.lab.partition(&["n1,n2".to_owned(), "n3,n4".to_owned()])?;
     for lost in ["n1", "n2"] {
         cluster.lab.kill(lost)?;
     }
-    no_leader(&cluster, "n3")?;
     let begun = Instant::now();
     cluster.skep("n3", &force)?;
     println!("force-new-cluster, s: {:.1}", begun.elapsed().as_secs_f32());
+    cluster.lab.heal()?;
     // The state still has the lost nodes as ready.
     let status = String::from_utf8(cluster.lab.skep("n3", &["status"])?.stdout)?;
     assert!(status.contains("n1") && !status.contains("everything is healthy"), "{status}");
