@@ -32,6 +32,11 @@ impl Execs<'_> {
         self.0.post(path(id, "resize")).params(&size).done().await
     }
 
+    /// Sends a signal, such as `SIGTERM`, to a process.
+    pub async fn kill(self, id: &str, signal: &str) -> Result<()> {
+        self.0.post(path(id, "kill")).query("signal", signal).done().await
+    }
+
     /// Reads the state of a process.
     pub async fn get(self, id: &str) -> Result<ExecInspectResponse> {
         self.0.get(path(id, "json")).json().await

@@ -18,6 +18,7 @@ pub(crate) mod process;
 pub(crate) mod progress;
 pub(crate) mod prompt;
 pub(crate) mod services;
+pub(crate) mod signals;
 pub(crate) mod style;
 pub(crate) mod table;
 pub(crate) mod tasks;

@@ -8,6 +8,7 @@ use skep_common::Hinted;
 use skep_model::docker::ExecConfig;
 
 use crate::flags::parse;
+use crate::ui::signals::Signals;
 use crate::ui::terminal::{SessionEnd, attach_streams};
 
 /// Exit code if a container could not be started.
@@ -41,8 +42,14 @@ impl ProcessFlags {
     }
 }
 
-/// Runs a process until it ends, and returns its exit code. `None`: the user has detached.
-pub(crate) async fn run(client: &Client, container: &str, config: ExecConfig) -> Result<Option<ExitCode>> {
+/// Runs a process until it ends, and returns its exit code. `None`: the user has detached. The process gets the
+/// `signals`.
+pub(crate) async fn run(
+    client: &Client,
+    container: &str,
+    config: ExecConfig,
+    signals: Option<Signals>,
+) -> Result<Option<ExitCode>> {
     let (api, tty, input) = (client.execs(), config.tty == Some(true), config.attach_stdin == Some(true));
     // A short program would end before the first resize.
     let size = skep_terminal::size().filter(|_| tty);
@@ -54,7 +61,12 @@ pub(crate) async fn run(client: &Client, container: &str, config: ExecConfig) ->
     };
     let id = api.create(container, &config).await?;
     let connection = api.start(&id, tty).await?;
-    if attach_streams(connection, input, tty, async |size| api.resize(&id, size).await).await? == SessionEnd::Detached {
+    let session = attach_streams(connection, input, tty, async |size| api.resize(&id, size).await);
+    let end = match signals {
+        Some(signals) => signals.forward_during(session, async |signal| api.kill(&id, signal).await).await?,
+        None => session.await?,
+    };
+    if end == SessionEnd::Detached {
         return Ok(None);
     }
     // An error of the connection would read as if the process had not started.

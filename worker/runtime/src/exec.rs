@@ -103,6 +103,16 @@ impl ExecProcess {
         let helper = procfs::process::Process::new(self.helper.cast_signed()).ok()?;
         Some(helper.task_main_thread().ok()?.children().ok()?.first()?.cast_signed())
     }
+
+    /// Sends a signal to the program, and not to its child processes.
+    ///
+    /// # Errors
+    /// The program does not run, or the number is not that of a standard signal.
+    pub fn signal(&self, number: i32) -> io::Result<()> {
+        let signal = Signal::from_named_raw(number).ok_or(rustix::io::Errno::INVAL)?;
+        let program = self.pid().and_then(Pid::from_raw).ok_or(rustix::io::Errno::SRCH)?;
+        Ok(kill_process(program, signal)?)
+    }
 }
 
 impl Exec {

@@ -12,6 +12,7 @@ use skep_model::docker::{ContainerInspectResponse, ExecConfig};
 use super::create::{self, Flags};
 use crate::ui::output::{self, error_text, line};
 use crate::ui::process::{self, EXIT_NOT_STARTED, ProcessFlags, exit_code};
+use crate::ui::signals::Signals;
 use crate::ui::terminal::{SessionEnd, attach_streams};
 
 /// Flags of `run`.
@@ -81,8 +82,10 @@ pub(super) async fn start(client: &Client, container: &str, input: bool, end: Wa
     let connection = api.attach(container.id(), input).await?;
     // Wait before the start, because the container may be removed immediately after it exits.
     let exit = api.wait(container.id(), end).await?;
+    let signals = Signals::catch()?;
     api.start(container.id()).await?;
-    follow(client, &container, connection, input, exit).await
+    let session = follow(client, &container, connection, input, exit);
+    signals.forward_during(session, async |signal| api.kill(container.id(), signal).await).await
 }
 
 /// Attaches to a container that runs.
@@ -124,5 +127,5 @@ pub(super) async fn exec(client: &Client, args: ExecArgs) -> Result<ExitCode> {
         client.execs().start_detached(&id).await?;
         return Ok(ExitCode::SUCCESS);
     }
-    Ok(process::run(client, &args.container, config).await?.unwrap_or(ExitCode::SUCCESS))
+    Ok(process::run(client, &args.container, config, None).await?.unwrap_or(ExitCode::SUCCESS))
 }

@@ -14,6 +14,7 @@ use skep_model::service::OneOffStatus;
 
 use crate::ui::output;
 use crate::ui::process::{self, ProcessFlags};
+use crate::ui::signals::Signals;
 
 /// The most characters of a reason for waiting.
 const MAX_REASON: usize = 300;
@@ -58,9 +59,10 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<ExitCode> {
             }
         }
     });
+    let session = process::run(client, &container, config, Some(Signals::catch()?));
     let code = tokio::select! {
         biased;
-        ended = process::run(client, &container, config) => ended?.context("detached, which stops the command")?,
+        ended = session => ended?.context("detached, which stops the command")?,
         error = &mut lost => return Err(error.context("the command was interrupted, and may run for another minute")),
     };
     if code == ExitCode::from(EXIT_KILLED)

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::attach::{AttachTarget, Upgrade, connect_client};
 use super::detach::DetachKeys;
+use super::lifecycle::signal;
 use crate::protocol::body::{JsonBody, OptionalJson};
 use crate::protocol::params::{Params, Path};
 use crate::{ApiError, ApiVersion};
@@ -98,6 +99,18 @@ pub(crate) async fn resize(
     let (rows, columns) = terminal_size(&params)?;
     engine.containers().resize_exec(&id, rows, columns)?;
     Ok(StatusCode::OK)
+}
+
+/// Sends a signal to a process that was started with exec.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/exec/{id}/kill", operation_id = "ExecKill",
+    params(("signal" = String, Query, description = "The name or number of the signal, such as `SIGTERM`.")),
+    responses((status = 204, description = "The signal was sent.")),
+))]
+pub(crate) async fn kill(State(engine): State<Engine>, Path(id): Path, params: Params) -> Result<StatusCode, ApiError> {
+    let signal = signal(&params)?.ok_or_else(|| ApiError::bad_request("the parameter signal is missing"))?;
+    engine.containers().signal_exec(&id, signal).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Parses the parameters `h` and `w`: rows and columns of a terminal.

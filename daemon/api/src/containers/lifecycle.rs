@@ -150,7 +150,7 @@ fn grace(params: &Params) -> Result<Option<Duration>, ApiError> {
     Ok(Some(u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs)))
 }
 
-fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
+pub(super) fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
     let parse = |text| {
         skep_common::container::signal(text).ok_or_else(|| ApiError::bad_request(format!("Invalid signal: {text}")))
     };

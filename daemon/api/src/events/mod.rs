@@ -61,6 +61,10 @@ pub(crate) async fn events(
     let filters = params.filters(&FILTERS)?;
     let since = clock::parse("since", params.text("since"))?;
     let until = clock::parse("until", params.text("until"))?;
+    if until != 0 && since > until {
+        let (since, until) = (params.text("since"), params.text("until"));
+        return Err(ApiError::bad_request(format!("`since` time ({since}) cannot be after `until` time ({until})")));
+    }
     let now = clock::now_ns();
     // Without `since` and `until`, past events are not sent.
     let from = if params.text("since").is_empty() && until == 0 { now } else { since };

@@ -28,6 +28,7 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm
         crate::access::handlers::change_grants,
         crate::access::handlers::change_quotas,
         crate::access::handlers::audit,
+        containers::exec::kill,
         containers::port_forward::connect,
         nodes::forecast_drain,
         nodes::drain,

@@ -212,6 +212,7 @@ pub(super) fn engine() -> Vec<Row<SharedContext<EngineContext>>> {
 
         docker(Post, "/exec/{id}/start", exec::start, ExecAndFiles(On::Process), Exec(Bytes, Work)),
         docker(Post, "/exec/{id}/resize", exec::resize, ExecAndFiles(On::Process), Exec(Json, Work)),
+        skep(Post, "/exec/{id}/kill", exec::kill, ExecAndFiles(On::Process), Exec(Json, Work)),
         docker(Get, "/exec/{id}/json", exec::inspect, ExecAndFiles(On::Process), Exec(Details, Quick)),
 
         docker(Get, "/images/json", images::list, Read(On::AllStacks), Node(Json, Quick)),

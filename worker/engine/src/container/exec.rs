@@ -107,6 +107,8 @@ impl ExecGuard {
 #[derive(Debug)]
 struct ExecEntry {
     container: Arc<LocalContainer>,
+    /// How many runs of the container had ended when the instance was created. It belongs to the run after these.
+    earlier_runs: u64,
     info: Mutex<ExecInfo>,
     /// The terminal of the program while it runs.
     terminal: Mutex<Option<OwnedFd>>,
@@ -201,6 +203,7 @@ impl Containers {
         let info = ExecInfo { id: id.clone(), container_id: container.id.clone(), config, ..ExecInfo::default() };
         self.0.execs.add(ExecEntry {
             container: Arc::clone(&container),
+            earlier_runs: entry.run_state.borrow().ends,
             info: Mutex::new(info),
             terminal: Mutex::default(),
             process: Mutex::default(),
@@ -272,6 +275,18 @@ impl Containers {
         Ok(())
     }
 
+    /// Sends a signal to the program of an exec instance.
+    ///
+    /// # Errors
+    /// `NotFound`, or `Conflict` if the program does not run.
+    pub async fn signal_exec(&self, id: &str, signal: i32) -> Result<()> {
+        // This waits for the process of a program that has just been started.
+        self.inspect_exec(id).await?;
+        let process = self.0.execs.find(id)?.process.lock().clone();
+        let process = process.ok_or_else(|| Error::Conflict(format!("exec {id} is not running")))?;
+        process.signal(signal).map_err(|error| Error::Conflict(format!("exec {id} did not get the signal: {error}")))
+    }
+
     /// The programs that run in a container.
     pub fn execs_of(&self, container: &str) -> Vec<String> {
         let runs = |entry: &Arc<ExecEntry>| entry.container.id == container && entry.info.lock().running;
@@ -283,7 +298,8 @@ impl Containers {
     ///
     /// # Errors
     /// `Conflict` if it was started before and is detached now. An attached client reads that in the stream, as with
-    /// Docker: `docker compose watch` starts each program twice.
+    /// Docker: `docker compose watch` starts each program twice. `NotFound` if the container has exited since the
+    /// instance was created, also if it runs again.
     pub async fn start_exec(
         &self,
         id: &str,
@@ -293,6 +309,9 @@ impl Containers {
         relay: Option<&str>,
     ) -> Result<Option<ExecStreams>> {
         let entry = self.0.execs.find(id)?;
+        if self.find(&entry.container.id)?.run_state.borrow().ends != entry.earlier_runs {
+            return Err(Error::NotFound { kind: "exec instance", name: id.to_owned() });
+        }
         stream_thread::admit(&entry.container.id, std::time::Instant::now())
             .map_err(|error| Error::Conflict(error.to_string()))?;
         let wanted = {

@@ -52,6 +52,22 @@ fn the_command_has_what_the_service_has(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// A CI job that is cancelled sends a signal to the client only.
+fn signals_of_the_client_reach_the_command(cluster: &Cluster) -> Result<()> {
+    let script = "trap 'exit 21' INT; trap 'exit 22' TERM; echo started; sleep 1000 >&- 2>&- & wait";
+    for line in ["service run shop_web", "run --rm --name cancelled-run-1 busybox"] {
+        for (signal, code) in [("INT", 21), ("TERM", 22)] {
+            let mut command = skep(cluster, None, line, None)?;
+            let mut client = command.args(["sh", "-c", script]).stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
+            BufReader::new(client.stdout.as_mut().context("no output")?).read_line(&mut String::new())?;
+            Command::new("kill").args(["-s", signal, &client.id().to_string()]).status()?;
+            let status = eventually("the client exits", || client.try_wait()?.context("it still runs"))?;
+            ensure!(status.code() == Some(code), "{line}, SIG{signal}: {status}");
+        }
+    }
+    nothing_is_left(cluster)
+}
+
 /// `front` crashes, and is the only service that may call `back`.
 fn it_calls_as_its_service_and_is_called_by_nobody(cluster: &Cluster) -> Result<()> {
     let create = "service create -d --network shop_default --restart-delay 1h --name";
@@ -119,6 +135,7 @@ fn a_one_off_task_has_the_rights_of_exec_and_ends_with_its_client() -> Result<()
     cluster.load_shell("n1")?;
     deploy(&cluster, "shop")?;
     the_command_has_what_the_service_has(&cluster)?;
+    signals_of_the_client_reach_the_command(&cluster)?;
     it_calls_as_its_service_and_is_called_by_nobody(&cluster)?;
     tokens_need_exec(&cluster)?;
 

@@ -32,7 +32,7 @@ const OPENED: [(&str, &str); 6] = [
         "GET /containers/{id}/attach/ws /containers/{id}/archive /containers/{id}/export /containers/{id}/changes
          /exec/{id}/json HEAD /containers/{id}/archive PUT /containers/{id}/archive POST /containers/{id}/resize
          /containers/{id}/attach /containers/{id}/exec /containers/{id}/port-forward /exec/{id}/start /exec/{id}/resize
-         /services/{id}/run",
+         /exec/{id}/kill /services/{id}/run",
     ),
     (
         "deploy",
