@@ -259,6 +259,8 @@ mod tests {
             ("skep compose up", Some("skep stack deploy")),
             ("skep swarm backups now", Some("skep backup")),
             ("skep volume restore data", Some("skep backup restore")),
+            ("skep deploy shop", Some("skep stack deploy")),
+            ("skep rollback shop", Some("skep stack rollback")),
             ("skep sevrice ls", None),
             ("skep lab start n1", (!cfg!(target_os = "linux")).then_some("on a node")),
             ("skep service ls --nothing", None),

@@ -19,6 +19,13 @@ const REPLACED: [(&str, &str, &str); 5] = [
     ("volume", "restore", "skep backup restore VOLUME"),
 ];
 
+/// Commands that other tools have at the top level, and what does their job here.
+const STACK_COMMANDS: [(&[&str], &str); 3] = [
+    (&["deploy", "up"], "to deploy compose.yaml, run `skep stack deploy NAME`"),
+    (&["rollback"], "run `skep stack rollback NAME`, or for one service `skep service rollback NAME`"),
+    (&["down"], "to remove a stack, run `skep stack rm NAME`"),
+];
+
 /// Groups whose commands Skep implements completely.
 const GROUPS: [&str; 9] = ["config", "lab", "network", "node", "secret", "service", "stack", "swarm", "task"];
 
@@ -47,7 +54,11 @@ pub(crate) fn hint(error: &clap::Error, words: &[String]) -> Option<Hinted> {
         let hint = format!("run it on a node: ssh root@SERVER skep {command}");
         return Some(Hinted::new(format!("the command {command:?} exists only on Linux"), hint));
     }
+    let message = format!("Skep does not have the command {command:?}");
+    if let Some((_, hint)) = STACK_COMMANDS.iter().find(|(commands, _)| commands.contains(&command.as_str())) {
+        return Some(Hinted::new(message, *hint));
+    }
     let (_, alternative) = ALTERNATIVES.iter().find(|(commands, _)| commands.contains(&command.as_str()))?;
     let hint = format!("{alternative}; with DOCKER_HOST={DEFAULT_HOST}, `docker` uses this node");
-    Some(Hinted::new(format!("Skep does not have the command {command:?}"), hint))
+    Some(Hinted::new(message, hint))
 }
