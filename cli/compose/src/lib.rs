@@ -47,6 +47,7 @@ pub use memory::MemoryFiles;
 pub use model::is_remote;
 pub use ports::{NewPort, replace_ports};
 pub use syntax::env_file::merge_variables;
+pub use syntax::variables::UnsetVariable;
 
 /// Label of all objects of a stack, with the stack's name.
 pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
@@ -56,7 +57,7 @@ pub struct Project {
     file: model::ComposeFile,
     other_keys: Vec<model::other_keys::OtherKey>,
     notes: Vec<Note>,
-    unset_variables: Vec<String>,
+    unset_variables: Vec<UnsetVariable>,
     /// The directory of the first file.
     directory: PathBuf,
 }
@@ -72,7 +73,7 @@ impl Project {
 
     /// The variables that the files use without a default, and that have no value. They were replaced with an empty
     /// text.
-    pub fn unset_variables(&self) -> &[String] {
+    pub fn unset_variables(&self) -> &[UnsetVariable] {
         &self.unset_variables
     }
 

@@ -69,34 +69,38 @@ pub(super) fn write(path: &str, dockerfile: &str, text: Option<&[u8]>, out: impl
         return pack_stdin(dockerfile, out);
     }
     let root = Path::new(path);
-    let ignored = match input::read_referenced(&root.join(".dockerignore")) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Vec::new(),
-        read => read.map_err(|error| io::Error::other(format!(".dockerignore: {error}")))?,
-    };
-    let excluded = Excluded::parse(&String::from_utf8_lossy(&ignored))
-        .map_err(|why| io::Error::other(format!(".dockerignore: {why}")))?;
     let mut archive = upload::archive(out);
-    add_files(&mut archive, root, &excluded, &[dockerfile, ".dockerignore"])?;
+    let add = |path: &Path, name: &str| platform::append(&mut archive, path, Path::new(name));
+    visit_files(root, &[dockerfile, ".dockerignore"], add)?;
     if let Some(text) = text {
         add_text(&mut archive, dockerfile, text)?;
     }
     archive.into_inner()?.flush()
 }
 
-/// Adds the files below `root` in the order of their names. `keep`: those that are sent even if they are excluded.
-fn add_files(
-    archive: &mut tar::Builder<impl Write>,
+fn read_dockerignore(root: &Path) -> io::Result<Excluded> {
+    let ignored = match input::read_referenced(&root.join(".dockerignore")) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Vec::new(),
+        read => read.map_err(|error| io::Error::other(format!(".dockerignore: {error}")))?,
+    };
+    Excluded::parse(&String::from_utf8_lossy(&ignored)).map_err(|why| io::Error::other(format!(".dockerignore: {why}")))
+}
+
+/// Calls `visit` with the path and the name of each entry of the context in `root`, in the order of their names.
+/// `keep`: the files that belong to it even if `.dockerignore` excludes them.
+pub(crate) fn visit_files(
     root: &Path,
-    excluded: &Excluded,
     keep: &[&str],
+    mut visit: impl FnMut(&Path, &str) -> io::Result<()>,
 ) -> io::Result<()> {
+    let excluded = read_dockerignore(root)?;
     let mut entries = WalkDir::new(root).min_depth(1).max_open(MAX_OPEN).sort_by_file_name().into_iter();
     while let Some(entry) = entries.next().transpose().map_err(unreadable)? {
         let name = &*with_slashes(entry.path().strip_prefix(root).map_err(io::Error::other)?);
         let kind = entry.file_type();
         let left_out = excluded.contains(name) && !keep.contains(&name);
         if !left_out && (kind.is_file() || kind.is_symlink() || kind.is_dir()) {
-            platform::append(archive, entry.path(), Path::new(name))?;
+            visit(entry.path(), name)?;
         }
         let has_kept_file = || keep.iter().any(|kept| kept.starts_with(&format!("{name}/")));
         if kind.is_dir() && left_out && !excluded.has_exceptions() && !has_kept_file() {

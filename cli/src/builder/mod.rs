@@ -1,6 +1,6 @@
 //! Sends a build context to the node and prints the output of the build, for `skep build` and for the images of stacks.
 
-mod context;
+pub(crate) mod context;
 mod session;
 mod steps;
 

@@ -230,10 +230,7 @@ fn convert(stack: &str, mut texts: BTreeMap<String, String>) -> Result<Document,
         return Err(Incomplete { errors: vec![in_compose_file(line, text)], ..Incomplete::default() });
     }
     let mut document = converted.document;
-    let unset = project
-        .unset_variables()
-        .iter()
-        .map(|name| format!("${name} is empty, because .env lacks it; a value with a $ needs single quotes"));
+    let unset = project.unset_variables().iter().map(|unset| format!("{unset}; it defaults to an empty string"));
     document.notes.extend(unset);
     texts.retain(|path, _| access.read.borrow().contains(&root.join(path)));
     Ok(Document { project: texts, ..document })

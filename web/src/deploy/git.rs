@@ -173,6 +173,7 @@ pub(crate) async fn submit(Extension(client): Extension<Client>, Fields(form): F
 
     let shown = html! {
         (describe(&head, &plan))
+        @if let Some(warning) = settings.credentials_warning() { (note(Tone::Warning, &format!("Not secure: {warning}"))) }
         @if source.paused { (note(Tone::Warning, "Git sync is paused, and this resumes it.")) }
         (equivalent(&html! {
             @for (secret, _) in &secrets { "skep secret create " (word(secret)) " FILE &&\n" }
@@ -238,11 +239,8 @@ fn read(stack: &str, settings: &FollowSettings, entered: &str, pieces: ByteStrea
     };
     let project = files.load(stack).map_err(explain)?;
     if !project.unset_variables().is_empty() {
-        let names = project.unset_variables().join(", ");
-        return Err(Error::field(
-            "variables",
-            format!("These variables have no value: {names}. Enter them here. A value with a $ needs single quotes."),
-        ));
+        let problems = Vec::from_iter(project.unset_variables().iter().map(ToString::to_string)).join(", and ");
+        return Err(Error::field("variables", format!("Enter the missing variables here: {problems}.")));
     }
     let Converted { mut document, builds, .. } = project.convert(stack, &files).map_err(explain)?;
     for service in &mut document.services {

@@ -49,7 +49,7 @@ struct ProjectLoader<'a> {
     files: LimitedFiles<'a>,
     home: Option<PathBuf>,
     /// The variables that were used and have no value.
-    missing: RefCell<BTreeSet<String>>,
+    missing: RefCell<BTreeSet<crate::UnsetVariable>>,
     notes: RefCell<Vec<Note>>,
 }
 

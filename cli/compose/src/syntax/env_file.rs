@@ -1,8 +1,10 @@
 //! Files with variables: `.env`, and those that `env_file` and `label_file` name.
 
+use std::cell::RefCell;
+
 use skep_common::env_file::{self, Syntax};
 
-use super::variables::{Environment, Interpolation};
+use super::variables::{Environment, Interpolation, UnsetVariable};
 use crate::error::Problem;
 use crate::syntax::cost::VALUE_BYTES;
 
@@ -16,11 +18,7 @@ pub(crate) fn parse(text: &str, outer: Interpolation<'_>, found: &mut Environmen
         let (Statement { name, value }, after) = statement(rest).map_err(|reason| error(&reason))?;
         let value = match value {
             None => outer.value(name).map(str::to_owned),
-            Some(written) => {
-                let scopes = [outer.scopes, &[&*found]].concat();
-                let value = Interpolation { scopes: &scopes, ..outer }.text(&written);
-                Some(value.map_err(|problem| error(&problem))?)
-            }
+            Some(written) => Some(expand(name, &written, outer, found).map_err(|reason| error(&reason))?),
         };
         if let Some(value) = value.filter(|_| !name.is_empty()) {
             outer.budget.spend(value.len())?;
@@ -29,6 +27,22 @@ pub(crate) fn parse(text: &str, outer: Interpolation<'_>, found: &mut Environmen
         rest = after.trim_start();
     }
     Ok(())
+}
+
+/// Replaces the references in the value of the variable `name`. The value may be a password, so no error or warning has
+/// a part of it.
+fn expand(name: &str, written: &str, outer: Interpolation<'_>, found: &Environment) -> Result<String, String> {
+    let (scopes, missing) = ([outer.scopes, &[found]].concat(), RefCell::default());
+    let unset = UnsetVariable::InValueOf(name.to_owned());
+    let value = match (Interpolation { scopes: &scopes, missing: &missing, budget: outer.budget }).text(written) {
+        Ok(value) => value,
+        Err(Problem::VariableRequired { .. }) => return Err(unset.to_string()),
+        Err(problem) => return Err(problem.to_string()),
+    };
+    if !missing.borrow().is_empty() {
+        outer.missing.borrow_mut().insert(unset);
+    }
+    Ok(value)
 }
 
 /// A file with variables, in which those of `changes` replace the ones with their names. New ones are at its end.

@@ -15,13 +15,35 @@ const MALFORMED: Problem =
 /// Variables by their names.
 pub(crate) type Environment = BTreeMap<String, String>;
 
+/// A reference to a variable that has no value and no default. It is displayed as a sentence.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum UnsetVariable {
+    /// A Compose file refers to the variable with this name.
+    Named(String),
+    /// An env file has the reference in the value of the variable with this name. What looks like the name of a
+    /// reference is often the rest of a password, so it is not kept.
+    InValueOf(String),
+}
+
+impl std::fmt::Display for UnsetVariable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Named(name) => write!(f, "the variable {name} is not set"),
+            Self::InValueOf(name) => write!(
+                f,
+                "the value of {name} refers to a variable that is not set (for a literal $, put it in single quotes)"
+            ),
+        }
+    }
+}
+
 /// Replaces the variables in texts.
 #[derive(Clone, Copy)]
 pub(crate) struct Interpolation<'a> {
     /// The first scope that has a name decides.
     pub(crate) scopes: &'a [&'a Environment],
     /// Collects the variables without a value and without a default. They are replaced with an empty text.
-    pub(crate) missing: &'a RefCell<BTreeSet<String>>,
+    pub(crate) missing: &'a RefCell<BTreeSet<UnsetVariable>>,
     pub(crate) budget: &'a Budget,
 }
 
@@ -70,7 +92,7 @@ impl<'a> Interpolation<'a> {
 
     fn plain(self, name: &str) -> String {
         self.value(name).map(str::to_owned).unwrap_or_else(|| {
-            self.missing.borrow_mut().insert(name.to_owned());
+            self.missing.borrow_mut().insert(UnsetVariable::Named(name.to_owned()));
             String::new()
         })
     }

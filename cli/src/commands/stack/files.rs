@@ -54,8 +54,8 @@ impl ComposeFlags {
             current_directory: std::env::current_dir().context("the current directory can't be found")?,
             access: &LocalFiles(self),
         })?;
-        for name in project.unset_variables() {
-            note(format!("WARNING: the variable {name} is not set; it defaults to an empty string"));
+        for unset in project.unset_variables() {
+            note(format!("WARNING: {unset}; it defaults to an empty string"));
         }
         Ok(project)
     }

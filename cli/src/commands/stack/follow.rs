@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::watch;
 use crate::flags::parse;
 use crate::ui::bars::Bars;
-use crate::ui::output::line;
+use crate::ui::output::{line, note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The conditions of a Git sync service that will not read the files soon.
@@ -88,6 +88,9 @@ pub(super) async fn follow(client: &Client, flags: FollowFlags) -> Result<()> {
     let answer = client.stacks().follow(&stack, &FollowRequest { settings, expected: None }).await?;
     let source = read(client, &stack).await?;
     line(format!("Stack {stack} syncs with {}", source.location()))?;
+    if let Some(warning) = source.settings.credentials_warning() {
+        note(format!("WARNING: {warning}"));
+    }
     if !answer.webhook_secret.is_empty() {
         line(format!("Webhook: {}\nSecret:  {}", source.webhook_url, answer.webhook_secret))?;
     }

@@ -34,6 +34,16 @@ pub struct FollowSettings {
     pub constraints: Vec<String>,
 }
 
+impl FollowSettings {
+    /// A warning if the credentials travel without TLS.
+    #[must_use]
+    pub fn credentials_warning(&self) -> Option<&'static str> {
+        (self.url.starts_with("http://") && !self.credentials.is_empty()).then_some(
+            "the credentials are sent unencrypted with each poll, because the URL begins with http://; use https://",
+        )
+    }
+}
+
 /// The body of `POST /stacks/{name}/source`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]

@@ -58,7 +58,10 @@ impl<'a> FollowedStack<'a> {
         shop.set_secret("update", "git", LOGIN)?;
         refused(cluster, "n1", &format!("{follow}x"), "no branch")?;
         ensure!(shop.skep("service ls --quiet")?.is_empty(), "a refused request has left a service");
-        let secret = webhook_secret(&shop.skep(&follow)?)?;
+        let followed = cluster.lab.skep("n1", &follow.split(' ').collect::<Vec<_>>())?;
+        let warnings = String::from_utf8(followed.stderr)?;
+        ensure!(followed.status.success() && warnings.contains("credentials are sent unencrypted"), "{warnings}");
+        let secret = webhook_secret(&String::from_utf8(followed.stdout)?)?;
         shop.http_client.trust(&shop.skep("route ca")?)?;
         Ok(Self { secret, ..shop })
     }
@@ -162,6 +165,15 @@ fn only_changes_are_deployed_and_faults_of_the_repository_remove_nothing() -> Re
     shop.await_condition("commit-refused", "bind")?;
     shop.push(&[("deploy/jobs.yaml", "services: {thief: {build: {context: ., dockerfile: /proc/self/environ}}}")])?;
     shop.await_condition("commit-refused", "can't use /proc/self/environ")?;
+    let pointer = "version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 12345\n";
+    shop.push(&[("deploy/jobs.yaml", &jobs), ("deploy/web/logo.png", pointer)])?;
+    shop.await_condition("commit-refused", "deploy/web/logo.png is stored in Git LFS")?;
+    shop.server.git("rm --quiet deploy/web/logo.png")?;
+    shop.push(&[("deploy/web.env", "WORD=x9$Rest42")])?;
+    shop.await_condition("commit-refused", "the value of WORD refers to a variable that is not set")?;
+    ensure!(!shop.skep("service logs follow-shop")?.contains("Rest42"), "a part of a password is in the log");
+    shop.push(&[("deploy/web.env", "WORD=word2"), ("deploy/jobs.yaml", "services: [")])?;
+    shop.await_condition("commit-refused", "deploy/jobs.yaml")?;
     shop.server.git("branch --move main other")?;
     shop.announce()?;
     shop.await_condition("not-following", "no branch")?;

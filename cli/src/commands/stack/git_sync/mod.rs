@@ -3,6 +3,7 @@
 
 mod checkout;
 mod commit;
+mod placeholders;
 mod webhook;
 
 use std::sync::Arc;
