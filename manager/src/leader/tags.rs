@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use skep_admission::access::Permit;
 use skep_domain::rollout::MANAGERS;
-use skep_domain::tags::{PollFailure, TagQuery};
+use skep_domain::tags::{KnownImages, PollFailure, PolledTag, TagQuery};
 use skep_proto::time::UnixTime;
 use skep_stacks::stack::Prepared;
 use skep_stacks::tags::{self, TagPolls};
@@ -28,7 +28,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(45);
 const MAX_ATTEMPTS: usize = 10;
 
 /// Asks a registry for the digest of a tag, within the limits of a token if there are any.
-type AskRegistry = dyn Fn(TagQuery, Option<Permit>) -> BoxFuture<'static, Result<String, PollFailure>> + Send + Sync;
+type AskRegistry =
+    dyn Fn(TagQuery, KnownImages, Option<Permit>) -> BoxFuture<'static, Result<PolledTag, PollFailure>> + Send + Sync;
 
 impl Manager {
     /// Follows the tags of services whenever this manager leads, and returns when it stops. `ask` gets the digest of a
@@ -82,16 +83,21 @@ async fn lead(control: &Control, ask: &AskRegistry) {
 /// Asks about a tag, and stores the answer. Returns the digest, if both succeed.
 async fn poll(control: &Control, ask: &AskRegistry, query: TagQuery) -> (TagQuery, Option<String>) {
     let permit = query.rights().map(|rights| Permit::new(&control.store.view().state, &rights));
-    let answer = timeout(POLL_TIMEOUT, ask(query.clone(), permit)).await;
+    let known = tags::known_images(&control.store.view().state, &query);
+    let answer = timeout(POLL_TIMEOUT, ask(query.clone(), known, permit)).await;
     let answer = answer.unwrap_or_else(|_| Err(PollFailure::because("the request to its registry timed out")));
     if let Err(error) = record(control, &query, &answer).await {
         tracing::warn!(image = query.image, %error, "the answer of a registry about a tag was not stored");
         return (query, None);
     }
-    (query, answer.ok())
+    (query, answer.ok().map(|polled| polled.digest))
 }
 
-async fn record(control: &Control, query: &TagQuery, answer: &Result<String, PollFailure>) -> Result<(), store::Error> {
+async fn record(
+    control: &Control,
+    query: &TagQuery,
+    answer: &Result<PolledTag, PollFailure>,
+) -> Result<(), store::Error> {
     for _ in 0..MAX_ATTEMPTS {
         let actions = tags::record(&control.store.view().state, query, answer, time(control));
         if store::propose_plan(&control.raft, now(), actions, PROPOSE_DEADLINE).await?.is_empty() {

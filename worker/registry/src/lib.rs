@@ -20,6 +20,7 @@ pub mod redirect;
 mod retry;
 mod search;
 mod session;
+mod tags;
 mod tls;
 mod transfer;
 
@@ -57,6 +58,7 @@ pub struct Registries {
     settings: Settings,
     /// Locks that ensure that a blob is fetched only once from a source, although several pulls need it.
     blobs: Arc<KeyedLocks<(String, Digest)>>,
+    contents: Arc<tags::KnownContents>,
     filter: Option<filter::AddressFilter>,
 }
 
@@ -64,7 +66,7 @@ impl Registries {
     /// Pulls into and pushes from `store`.
     #[must_use]
     pub fn new(store: Arc<Store>, settings: Settings) -> Self {
-        Self { store, settings, blobs: Arc::default(), filter: None }
+        Self { store, settings, blobs: Arc::default(), contents: Arc::default(), filter: None }
     }
 
     /// The image store.

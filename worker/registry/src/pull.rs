@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use http::{Method, header};
-use reqwest::RequestBuilder;
 use serde::Deserialize;
 use skep_image::{Descriptor, Digest, Fetched, ImageConfig, Index, Limits, Platform, Proven, Reference, Source};
 use tokio::sync::{Semaphore, oneshot};
@@ -26,9 +25,9 @@ const MAX_NESTING: usize = 4;
 /// Maximum number of pages of a tag list.
 const MAX_PAGES: usize = 100;
 /// Supported manifest formats, the newest first.
-const ACCEPT: &str = "application/vnd.oci.image.index.v1+json, application/vnd.docker.distribution.manifest.list.v2+json, \
+pub(crate) const ACCEPT: &str = "application/vnd.oci.image.index.v1+json, application/vnd.docker.distribution.manifest.list.v2+json, \
                       application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json";
-const DIGEST: &str = "docker-content-digest";
+pub(crate) const DIGEST: &str = "docker-content-digest";
 
 /// The descriptor and platforms that a registry returns for an image name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,20 +160,13 @@ impl Registries {
         session.tags().await
     }
 
-    /// The digest that a tag has now. No request is repeated, so the caller decides what follows a 429, also one
-    /// of a mirror.
-    pub async fn tag_digest(&self, name: &Reference, credentials: &Credentials) -> Result<Digest> {
-        let is_pause: fn(&Error) -> bool = |error| matches!(error, Error::Status { status: 429, .. });
-        self.first_answer(name, credentials, is_pause, |session| session.tag_digest(name)).await
-    }
-
     /// Fetches the manifest or index of a name.
     async fn top(&self, name: &Reference, credentials: &Credentials) -> Result<(Arc<Session>, Document)> {
         self.first_answer(name, credentials, |_| false, |session| session.top(name)).await
     }
 
     /// Tries the addresses of a name's registry one after the other. `is_final`: for the errors of mirrors.
-    async fn first_answer<T, F: Future<Output = Result<T>>>(
+    pub(crate) async fn first_answer<T, F: Future<Output = Result<T>>>(
         &self,
         name: &Reference,
         credentials: &Credentials,
@@ -329,22 +321,6 @@ impl Session {
         let wanted = name.digest().map(Digest::as_str).or(name.tag()).unwrap_or("latest");
         let document = self.manifest(name, wanted).await?;
         Ok((self, document))
-    }
-
-    /// Asks with `HEAD`, which Docker Hub does not count as a pull. Only a registry whose answer lacks the digest sends
-    /// the manifest.
-    async fn tag_digest(self: Arc<Self>, name: &Reference) -> Result<Digest> {
-        let url = self.of_repository(&format!("manifests/{}", name.tag().unwrap_or("latest")))?;
-        let accept = |request: RequestBuilder| request.header(header::ACCEPT, ACCEPT);
-        let stated = match self.authorized(&Method::HEAD, &url, &accept).await {
-            Err(Error::Status { status: 404, .. }) => return Err(Error::NoManifest(name.familiar())),
-            other => other?.headers().get(DIGEST).and_then(|value| Digest::parse(value.to_str().ok()?).ok()),
-        };
-        if let Some(digest) = stated {
-            return Ok(digest);
-        }
-        let response = self.authorized(&Method::GET, &url, &accept).await?;
-        Ok(Digest::of(&self.document(response).await?))
     }
 
     /// A manifest or index by tag or digest.

@@ -229,3 +229,61 @@ async fn the_index_of_another_repository_does_not_change_what_a_name_means() {
     }
     assert!(before.0.is_index() && store.descriptor_of(&name).unwrap() == before);
 }
+
+fn ok(body: &str) -> String {
+    format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len())
+}
+
+fn refusal(status: u16) -> String {
+    format!("HTTP/1.1 {status} No\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+}
+
+#[tokio::test]
+async fn a_tag_is_polled_at_a_registry_that_refuses_head() {
+    for status in [400, 401, 403, 404, 405, 500, 501] {
+        let (registry, _) = server(move |request| if request.starts_with("HEAD") { refusal(status) } else { ok("{}") });
+        let (_dir, registries) = registries();
+        let name = Reference::parse(&format!("{registry}/web:1")).unwrap();
+        let found = registries.tag_digest(&name, &Credentials::default()).await;
+        assert_eq!(found.unwrap(), Digest::of(b"{}"), "{status}");
+    }
+}
+
+#[tokio::test]
+async fn only_the_images_for_the_platforms_in_use_are_compared() {
+    let image = |architecture: &str, content: &str| {
+        let platform = json!({ "architecture": architecture, "os": "linux" });
+        json!({ "mediaType": "m", "digest": Digest::of(content.as_bytes()), "size": 1, "platform": platform })
+    };
+    let index = |amd64: &str, arm64: &str, attestation: &str| {
+        let images = [image("amd64", amd64), image("arm64", arm64), image("unknown", attestation)];
+        json!({ "schemaVersion": 2, "manifests": images }).to_string()
+    };
+    let (old, attested, for_arm) = (index("a", "b", "c"), index("a", "b", "new"), index("a", "new", "c"));
+    let stored = [old.clone(), attested.clone(), for_arm.clone(), "a".to_owned()];
+    let (registry, received) = server(move |request| {
+        let wanted = stored.iter().find(|document| request.contains(Digest::of(document.as_bytes()).as_str()));
+        match wanted {
+            Some(document) => ok(document),
+            None if request.contains("/manifests/") => refusal(404),
+            None => ok(""),
+        }
+    });
+    let (_dir, registries) = registries();
+    let (name, anonymous) = (Reference::parse(&format!("{registry}/web:1")).unwrap(), Credentials::default());
+    for (new, architectures, expected) in [
+        (attested.as_str(), "x86_64 aarch64", true),
+        (&for_arm, "x86_64", true),
+        (&for_arm, "x86_64 aarch64", false),
+        (&for_arm, "riscv64", false),
+        ("a", "x86_64", true),
+        ("deleted", "x86_64", false),
+    ] {
+        let platforms = Vec::from_iter(architectures.split(' ').map(|name| skep_image::Platform::parse(name).unwrap()));
+        let digests = [Digest::of(old.as_bytes()), Digest::of(new.as_bytes())];
+        let is_same = registries.have_same_images(&name, digests.each_ref(), &platforms, &anonymous).await.unwrap();
+        assert_eq!(is_same, expected, "{new} on {architectures}");
+    }
+    let fetches = received.lock().unwrap().iter().filter(|request| request.contains("/manifests/")).count();
+    assert_eq!(fetches, 5, "each digest is fetched once");
+}

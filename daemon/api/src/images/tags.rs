@@ -1,10 +1,11 @@
 //! Asks registries about the tags that services follow. The leader's daemon calls it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_admission::access::Permit;
-use skep_domain::tags::{PollFailure, TagQuery};
-use skep_image::Reference;
+use skep_domain::tags::{KnownImages, PollFailure, PolledTag, TagQuery};
+use skep_image::{Digest, Platform, Reference};
 use skep_registry::{Credentials, Error};
 
 use super::Images;
@@ -18,7 +19,12 @@ impl Images {
     ///
     /// # Errors
     /// The token may not use the image, or the registry names no digest.
-    pub async fn tag_digest(&self, query: &TagQuery, permit: Option<&Permit>) -> Result<String, PollFailure> {
+    pub async fn poll_tag(
+        &self,
+        query: &TagQuery,
+        known: &KnownImages,
+        permit: Option<&Permit>,
+    ) -> Result<PolledTag, PollFailure> {
         let images = self.limited_by(permit);
         if let Some(permit) = permit {
             // The poll itself is the confirmation by the registry.
@@ -27,14 +33,27 @@ impl Images {
         }
         let name = Reference::parse(&query.image).map_err(PollFailure::because)?;
         let credentials = Credentials::from_header(&query.auth).map_err(PollFailure::because)?;
-        let found = images.registries.tag_digest(&name, &credentials).await;
-        found.map(|digest| digest.to_string()).map_err(|error| {
-            let pause = match &error {
-                Error::Status { status: 429, after, .. } => Some(after.unwrap_or(DEFAULT_PAUSE)),
-                Error::Status { after, .. } => *after,
-                _ => None,
-            };
-            PollFailure { error: error.to_string(), pause }
-        })
+        let digest = images.registries.tag_digest(&name, &credentials).await.map_err(failure)?;
+
+        let platforms = Vec::from_iter(known.architectures.iter().filter_map(|name| Platform::parse(name).ok()));
+        let others = known.digests.iter().filter_map(|text| Digest::parse(text).ok());
+        let mut equivalent = BTreeSet::new();
+        for other in others.filter(|other| *other != digest) {
+            let compared = images.registries.have_same_images(&name, [&digest, &other], &platforms, &credentials);
+            if compared.await.map_err(failure)? {
+                equivalent.insert(other.to_string());
+            }
+        }
+        Ok(PolledTag { digest: digest.to_string(), equivalent })
     }
+}
+
+fn failure(error: Error) -> PollFailure {
+    let text = error.to_string();
+    let pause = match error {
+        Error::Status { status: 429, after, .. } => Some(after.unwrap_or(DEFAULT_PAUSE)),
+        Error::Status { after, .. } => after,
+        _ => None,
+    };
+    PollFailure { error: text, pause }
 }

@@ -2,6 +2,7 @@
 
 pub mod attempts;
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -34,6 +35,25 @@ impl TagQuery {
 /// The registry of an image as `HOST[:PORT]`; empty: the default one.
 pub fn registry(image: &str) -> &str {
     registry_host(image).and(image.split('/').next()).unwrap_or_default()
+}
+
+/// What a poll compares a new digest with. The digest of an index also changes with its attestations, and with its
+/// images for other platforms.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KnownImages {
+    /// The digests that the services have, or have tried.
+    pub digests: BTreeSet<String>,
+    /// The architectures on which the services run, as `uname -m` names them.
+    pub architectures: BTreeSet<String>,
+}
+
+/// What a poll has found.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PolledTag {
+    /// The digest of the tag.
+    pub digest: String,
+    /// The other [known digests](KnownImages) that have the same images for the architectures in use.
+    pub equivalent: BTreeSet<String>,
 }
 
 /// Why a poll has found no digest.

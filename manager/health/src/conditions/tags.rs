@@ -6,6 +6,7 @@ use skep_common::labels::IMAGE_FOLLOW;
 use skep_domain::volumes::utc;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::ConditionKind;
+use skep_stacks::stack::queue::WaitReason;
 use skep_stacks::tags::following::{self, FollowingService, TagStatus};
 use skep_state::State;
 
@@ -62,13 +63,21 @@ fn finding(state: &State, following: &FollowingService<'_>, now: UnixTime) -> Op
         TagStatus::Waiting(due) => {
             let when = if due > now {
                 format!("at {}", utc(due.as_ns()))
-            } else if following::is_settled(state, service) {
-                "after the next poll of its registry".to_owned()
             } else {
-                "when the current deployment or update completes".to_owned()
+                describe_wait(following::wait_reason(state, following, now)).to_owned()
             };
             let found = new(ConditionKind::ImageWaits, format!("will be updated to {digest} of {image} {when}"));
             found.notice().hint(format!("to deploy it now, without running a job: {by_hand}"))
         }
     })
+}
+
+fn describe_wait(wait_reason: Option<WaitReason>) -> &'static str {
+    match wait_reason {
+        None => "after the next poll of its registry",
+        Some(WaitReason::Commit) => "after the newest commit of its stack is deployed",
+        Some(WaitReason::Deployment | WaitReason::MonitoringPeriod) => {
+            "when the current deployment or update completes"
+        }
+    }
 }

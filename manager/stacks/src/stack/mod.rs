@@ -44,6 +44,7 @@ mod inputs;
 mod jobs;
 mod monitoring;
 mod preview;
+pub mod queue;
 mod removal;
 mod request;
 mod route_check;

@@ -40,13 +40,13 @@ pub fn deploy(
     let defined = defined_services(state, &stored);
     let (members, others): (Vec<_>, Vec<_>) = due.partition(|following| defined.contains(following.service.name()));
     let mut commands = Vec::new();
-    if members.first().is_some_and(|first| following::is_settled(state, first.service)) {
+    if members.first().is_some_and(|first| following::wait_reason(state, first, now).is_none()) {
         let revision = revise(state, &stored, &members, query, digest, now, ids);
         commands.push(admitted(state, query, &members, revision));
     }
     for other in &others {
         skep_domain::interrupt::checkpoint();
-        if following::is_settled(state, other.service) {
+        if following::wait_reason(state, other, now).is_none() {
             commands.push(admitted(state, query, std::slice::from_ref(other), update(state, other)));
         }
     }

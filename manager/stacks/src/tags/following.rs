@@ -13,6 +13,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{FollowedTag, Service, Stack};
 use skep_state::State;
 
+use crate::stack::queue::{self, AutomaticUpdate, WaitReason};
 use crate::stack::{StackState, missing_services, state_of};
 
 /// What the digest of a tag means for a service.
@@ -109,8 +110,14 @@ pub(super) fn stack_of(state: &State, service: &Service) -> Option<Arc<Stack>> {
     state.stack(StackId::new(service.spec().annotations().stack()?))
 }
 
+/// What the new image of a service waits for. `None`: it can be deployed.
+pub fn wait_reason(state: &State, following: &FollowingService<'_>, now: UnixTime) -> Option<WaitReason> {
+    let unfinished = || (!is_settled(state, following.service)).then_some(WaitReason::Deployment);
+    queue::wait_reason(state, following.stack(), AutomaticUpdate::Image, now).or_else(unfinished)
+}
+
 /// Whether no update or deployment of a service or its stack is in progress, or was left half done.
-pub fn is_settled(state: &State, service: &Service) -> bool {
+fn is_settled(state: &State, service: &Service) -> bool {
     let is_done = |service: &Service| {
         // A rollout begins in the round after its update.
         let is_pending = || !rollout::has_begun(service) && tasks_to_replace(state, service, service.spec()) > 0;

@@ -16,4 +16,4 @@ pub mod following;
 mod polls;
 
 pub use deployment::{deploy, due};
-pub use polls::{TagPolls, record};
+pub use polls::{TagPolls, known_images, record};

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_common::{inline_hints, text};
-use skep_domain::tags::{PollFailure, TagQuery, attempts, registry};
+use skep_domain::tags::{KnownImages, PollFailure, PolledTag, TagQuery, attempts, registry};
+use skep_proto::image;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, FollowedTag};
 use skep_state::State;
@@ -97,14 +98,44 @@ fn next_poll(following: &FollowingService<'_>, last: UnixTime) -> UnixTime {
     }
 }
 
+/// The images of the services that share a poll.
+pub fn known_images(state: &State, query: &TagQuery) -> KnownImages {
+    let mut digests = BTreeSet::new();
+    for following in following::all(state).filter(|following| following.query() == *query) {
+        digests.extend(known_digests(&following).map(str::to_owned));
+    }
+    // Services without the label get a new digest with those that have it.
+    let users =
+        state.services().filter(|service| image::tagged_name(&service.spec().task().container().image) == query.image);
+    let tasks = users.flat_map(|service| state.tasks_of_service(service.id()));
+    let in_use: BTreeSet<&str> = tasks.map(|task| task.node_id.as_str()).filter(|node| !node.is_empty()).collect();
+    let nodes = state.nodes().filter(|node| in_use.is_empty() || in_use.contains(node.id.as_str()));
+    let platforms = nodes.filter_map(|node| node.description().platform.as_ref());
+    KnownImages { digests, architectures: platforms.map(|platform| platform.architecture.clone()).collect() }
+}
+
+/// The digest that a service has, and the one that has failed in it. A digest that only waits is not among them: its
+/// registry may delete it once the tag has moved on.
+fn known_digests<'a>(following: &'a FollowingService<'_>) -> impl Iterator<Item = &'a str> {
+    let present = image::digest(following.service.spec().task().container());
+    let used = (following.status == TagStatus::Used).then_some(following.tag.digest.as_str());
+    present.into_iter().chain(used)
+}
+
+/// The digest that the tag has for a service: a known one, if the images that it would run are the same.
+fn digest_for<'a>(following: &'a FollowingService<'_>, polled: &'a PolledTag) -> &'a str {
+    let is_same = |known: &&str| *known == polled.digest || polled.equivalent.contains(*known);
+    known_digests(following).find(is_same).unwrap_or(&polled.digest)
+}
+
 /// The actions that store the answer to a poll: a digest, or a failure. There are none if it is no news.
-pub fn record(state: &State, query: &TagQuery, answer: &Result<String, PollFailure>, now: UnixTime) -> Vec<Action> {
+pub fn record(state: &State, query: &TagQuery, answer: &Result<PolledTag, PollFailure>, now: UnixTime) -> Vec<Action> {
     // Each service that a pause stops has to say so in its condition.
     let is_pause = answer.as_ref().is_err_and(|failure| failure.pause.is_some());
     let concerns = |own: TagQuery| own == *query || is_pause && own.account() == query.account();
     let changed = following::all(state).filter(|following| concerns(following.query())).filter_map(|following| {
         let tag = match answer {
-            Ok(digest) => with_digest(state, &following, digest, now),
+            Ok(polled) => with_digest(state, &following, digest_for(&following, polled), now),
             Err(failure) => with_failure(following.tag.clone(), failure, now),
         };
         (tag != following.tag).then(|| Action::put(following.with_tag(tag)))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skep_domain::tags::PollFailure;
+use skep_domain::tags::{PollFailure, PolledTag};
 use skep_proto::id::ServiceId;
 use skep_stacks::stack::source::{self, NewValues};
 use skep_stacks::tags::{self, TagPolls};
@@ -71,6 +71,10 @@ fn without_stack() -> Shop {
 
 /// A new leader makes all polls that it may, and gets this answer to each. Returns their number.
 fn answer(shop: &mut Shop, answer: &Result<String, PollFailure>) -> usize {
+    answer_with(shop, &answer.clone().map(|digest| PolledTag { digest, ..PolledTag::default() }))
+}
+
+fn answer_with(shop: &mut Shop, answer: &Result<PolledTag, PollFailure>) -> usize {
     let (mut polls, now, mut count) = (TagPolls::default(), UnixTime::from_ns(shop.w.now), 0);
     loop {
         let (begun, _) = polls.begin(&shop.w.state, now);
@@ -82,7 +86,7 @@ fn answer(shop: &mut Shop, answer: &Result<String, PollFailure>) -> usize {
             if !news.is_empty() {
                 shop.commit(news);
             }
-            if let Ok(digest) = answer {
+            if let Ok(PolledTag { digest, .. }) = answer {
                 for stack in tags::due(&shop.w.state, &query, digest, now) {
                     let mut ids = || Shop::next_id(&mut shop.ids);
                     let commands = tags::deploy(&shop.w.state, &stack, &query, digest, now, &mut ids);
@@ -465,4 +469,44 @@ fn the_label_is_refused_where_no_tag_can_be_followed() {
         let error = Stepper::new(1).create("web", spec).unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
     }
+}
+
+#[test]
+fn a_digest_with_the_same_images_for_the_nodes_changes_nothing() {
+    let mut shop = without_stack();
+    let poll_twice = |shop: &mut Shop, found: u8, equivalent: u8| {
+        for _ in 0..2 {
+            answer_with(shop, &Ok(PolledTag { digest: digest(found), equivalent: [digest(equivalent)].into() }));
+            shop.w.skip(DELAY);
+            (0..60).for_each(|_| shop.turn(500));
+        }
+    };
+    let tasks = shop.tasks("web");
+    poll_twice(&mut shop, 2, 1);
+    assert!(shop.tasks("web") == tasks && !reports(&shop.w, "web:1"));
+
+    release(&mut shop, BAD);
+    let revision = shop.w.service("web").revision;
+    poll_twice(&mut shop, 3, BAD);
+    assert_eq!(shop.w.service("web").revision, revision, "a new attestation does not repair an image");
+    release(&mut shop, 4);
+    assert_eq!(shop.image("web"), image(4));
+}
+
+#[test]
+fn a_tag_that_keeps_moving_does_not_starve_a_commit() {
+    let mut shop = with_stack(only_web(1, 1));
+    shop.commit(vec![Action::put(StackSource { id: "shop".to_owned(), ..StackSource::default() })]);
+    let attempt = push(&mut shop, "a");
+    shop.send(&DeployStackRequest { attempt, ..request(only_web(1, 1)) }).unwrap();
+    release(&mut shop, 2);
+    assert_eq!(push(&mut shop, "b"), 0, "the new image is monitored");
+
+    release(&mut shop, 3);
+    assert!(pinned(&shop, "web") == image(2) && reports(&shop.w, "after the newest commit of its stack is deployed"));
+    let attempt = push(&mut shop, "b");
+    let commit = DeployStackRequest { attempt, ..request(only_web(2, 2)) };
+    assert_eq!((attempt, shop.run(&commit).result()), (2, DeploymentResult::Deployed));
+    find(&mut shop, 0, 3);
+    assert_eq!(pinned(&shop, "web"), image(3));
 }

@@ -7,8 +7,8 @@
 //! 2. At its interval, and after a webhook, the Git sync service requests a poll from a manager
 //!    (`cli/src/commands/stack/git_sync/mod.rs`). The manager asks the Git server, so the credentials reach no task
 //!    (`daemon/api/src/stacks/source.rs`).
-//! 3. Another commit, or other variables, begin an *attempt*. While that is due, the Git sync service may fetch its
-//!    files.
+//! 3. Another commit, or other variables, begin an *attempt*. When that is due and it is its turn
+//!    (`manager/stacks/src/stack/queue.rs`), the Git sync service may fetch its files.
 //! 4. The Git sync service reads them, builds the images and sends a document, as `skep stack deploy` does. The command
 //!    that stores the revision also ends the attempt (`manager/stacks/src/stack/request.rs`). So no commit is deployed
 //!    twice, and none after a newer one or during a pause.
@@ -24,26 +24,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::text;
-use skep_domain::source::is_open;
+use skep_domain::source::{due_at, is_open};
 use skep_proto::id::{ServiceId, StackGrantsId, StackId, StackSourceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::source_change::Kind;
 use skep_proto::v1::{
-    AccessRole, Action, CommitDetails, DeployStackRequest, DeploymentResult, Grant, GrantKind, Rights, SourceAccess,
-    SourceAccessRequest, SourceAttempt, SourceChange, SourceChangeResponse, SourcePoll, SourceRefusal, Stack,
-    StackDeployment, StackGrants, StackSource,
+    AccessRole, Action, CommitDetails, DeployStackRequest, Grant, GrantKind, Rights, SourceAccess, SourceAccessRequest,
+    SourceAttempt, SourceChange, SourceChangeResponse, SourcePoll, SourceRefusal, Stack, StackDeployment, StackGrants,
+    StackSource,
 };
 use skep_state::State;
 
 use super::error::Error;
+use super::queue::{self, AutomaticUpdate};
 use super::{history, inputs};
 
 /// The pauses after the refusals of one attempt. A pipeline may still be pushing the image that a commit names, or a
 /// manager may have failed. A refusal has changed nothing, unlike a revision that has failed.
 const RETRY_DELAYS: [Duration; 4] =
     [Duration::from_secs(5), Duration::from_secs(30), Duration::from_mins(3), Duration::from_mins(10)];
-/// The time between two polls while an attempt waits for an automatic revision or an edit.
-const OTHER_REVISION_PAUSE: Duration = Duration::from_secs(5);
+/// The time between two polls while an attempt waits for its turn.
+const QUEUED_PAUSE: Duration = Duration::from_secs(5);
 /// How often a Git sync service gets an attempt without an answer. The files may be the reason why it ends.
 const MAX_UNANSWERED: u32 = 3;
 /// The most characters of an error, which may come from a Git server or a task.
@@ -91,8 +92,8 @@ pub fn change(
             // Otherwise a user has changed them during the poll, and the next one follows at once.
             if poll.settings == next.settings {
                 record_poll(&mut next, poll, now);
-                let pause = if waits_for_other_revision(state, &next, now) {
-                    OTHER_REVISION_PAUSE
+                let pause = if is_queued(state, &next, now) {
+                    QUEUED_PAUSE
                 } else {
                     answer.due_attempt = deliver(&mut next, now).unwrap_or(0);
                     pause_of(&next, now)
@@ -232,24 +233,10 @@ fn record_poll(source: &mut StackSource, poll: &SourcePoll, now: UnixTime) {
     }
 }
 
-/// When the Git sync service has to make the attempt. `None`: not before the next commit, or the next successful poll.
-fn due_at(source: &StackSource) -> Option<UnixTime> {
-    let attempt = source.attempt();
-    let is_given_up = attempt.refusals > 0 && attempt.retry_ns == 0;
-    (is_open(source, attempt.number) && source.poll_error.is_empty() && !is_given_up)
-        .then(|| UnixTime::from_ns(attempt.retry_ns))
-}
-
-/// Whether an attempt is due, but an edit is being deployed, or a new image is being deployed or monitored. The commit
-/// would fail with that image, or prevent its rollback. A user's request does not wait for the monitoring period.
-fn waits_for_other_revision(state: &State, source: &StackSource, now: UnixTime) -> bool {
-    let stack = state.stack(StackId::new(&source.id)).unwrap_or_default();
-    let Some(newest) = stack.newest().filter(|deployment| history::delays_commits(deployment)) else {
-        return false;
-    };
-    let is_monitored = history::is_automatic_revision(newest) && now < UnixTime::from_ns(newest.monitored_until_ns);
+/// Whether an attempt is due, but it is not its turn.
+fn is_queued(state: &State, source: &StackSource, now: UnixTime) -> bool {
     due_at(source).is_some_and(|due| due <= now)
-        && (newest.result() == DeploymentResult::Deploying || is_monitored && !source.attempt().is_requested)
+        && queue::wait_reason(state, &source.id, AutomaticUpdate::Commit(source), now).is_some()
 }
 
 /// Gives the Git sync service the attempt if that is due, and returns its number.
