@@ -241,7 +241,7 @@ fn check(config: Config) -> Result<Config, Error> {
         return bad("data-path-port", &config.swarm.data_path_port.to_string(), "give a port from 1024 to 49151");
     }
     if config.images.disk_above.is_some_and(|percent| percent > 100) {
-        return bad("remove-images-above", "over 100", "give a percentage from 1 to 100");
+        return bad("remove-images-above", "over 100", "give a percentage from 0 to 100");
     }
     if config.kept_logs.percent > 50 {
         return bad("keep-logs-percent", "over 50", "give a percentage from 0 to 50");
