@@ -38,6 +38,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[expect(clippy::print_stdout, reason = "`make test` collects the UNTESTED lines")]
     async fn the_input_behind_out_of_band_data_arrives() -> io::Result<()> {
         let (client, server) = UnixStream::pair()?;
         send(&client, b"one", SendFlags::empty())?;
