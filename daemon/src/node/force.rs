@@ -118,11 +118,14 @@ impl Node {
 /// Fails while the managers have a quorum, or if they have removed this node: the others would continue as a second
 /// cluster. It asks them, because a manager believes in its leader for seconds after the quorum is lost.
 async fn require_no_quorum(manager: &skep_manager::Manager) -> Result<(), ApiError> {
-    let is_confirmed = manager.raft().read_barrier(QUORUM_TIMEOUT).await.is_ok();
-    if let Some(removal) = manager.raft().removal() {
+    let raft = manager.raft();
+    let is_confirmed = raft.read_barrier(QUORUM_TIMEOUT).await.is_ok();
+    if let Some(removal) = raft.removal() {
         return Err(ApiError::unavailable(removal));
     }
-    if is_confirmed {
+    // The barrier also fails if only this manager lags behind, for example because its disk is slow.
+    let has_leader = raft.leadership().borrow().leader.is_some();
+    if is_confirmed || (has_leader && raft.quorum().is_ok()) {
         return Err(ApiError::unavailable(
             "The swarm has a leader and a quorum of managers, so --force-new-cluster is not needed. To remove managers, demote \
              them with `node demote`.",
