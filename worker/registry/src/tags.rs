@@ -1,6 +1,6 @@
 //! Polls tags: which digest a tag has, and whether two digests mean the same images.
 //!
-//! No request is repeated, so the caller decides what follows a 429, also one of a mirror.
+//! No request is repeated after a failure, so the caller decides what follows a 429, also one of a mirror.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,21 +24,21 @@ const MAX_INDEX_BYTES: usize = 64 << 10;
 /// What a digest stands for.
 #[derive(Debug)]
 enum DigestContent {
-    /// One image, for all platforms.
-    Manifest,
+    /// One image, or an index that is too large to compare.
+    Opaque,
     /// An image for each platform, and attestations.
     Index(Vec<Descriptor>),
-    /// Registries delete what no tag refers to.
-    Deleted,
+    /// The registry does not send it. Some delete what no tag refers to.
+    Unknown,
 }
 
 impl DigestContent {
     /// The digest of the image that a pull of `own`, the digest of this content, gets on a platform.
     fn image_for<'a>(&'a self, own: &'a Digest, platform: &Platform) -> Option<&'a Digest> {
         match self {
-            Self::Manifest => Some(own),
+            Self::Opaque => Some(own),
             Self::Index(images) => skep_image::choose(images, platform).map(|image| &image.digest),
-            Self::Deleted => None,
+            Self::Unknown => None,
         }
     }
 }
@@ -67,21 +67,25 @@ impl Registries {
     }
 
     /// Whether two digests in the repository of `name` have the same image for each of the platforms. They do not if
-    /// the registry has deleted one of them, or if there are no platforms.
+    /// the registry has deleted the old one, which new nodes then can't pull, or if there are no platforms.
     pub async fn have_same_images(
         &self,
         name: &Reference,
-        [one, other]: [&Digest; 2],
+        [new, old]: [&Digest; 2],
         platforms: &[Platform],
         credentials: &Credentials,
     ) -> Result<bool> {
-        let of_one = self.content(name, one, credentials).await?;
-        let of_other = self.content(name, other, credentials).await?;
+        let of_new = self.content(name, new, credentials).await?;
+        let of_old = self.content(name, old, credentials).await?;
         let is_same = |platform: &Platform| {
-            let image = of_one.image_for(one, platform);
-            image.is_some() && image == of_other.image_for(other, platform)
+            let image = of_new.image_for(new, platform);
+            image.is_some() && image == of_old.image_for(old, platform)
         };
-        Ok(!platforms.is_empty() && platforms.iter().all(is_same))
+        if platforms.is_empty() || !platforms.iter().all(is_same) {
+            return Ok(false);
+        }
+        // Its content may be remembered from an earlier poll.
+        self.first_answer(name, credentials, is_pause, |session| session.still_has(name, old)).await
     }
 
     async fn content(
@@ -98,7 +102,7 @@ impl Registries {
         let content = match fetched {
             Err(error) if is_pause(&error) || is_outage(&error) => return Err(error),
             // Registries refuse a deleted digest in many ways, and that must not keep a service on its image.
-            Err(_) => return Ok(Arc::new(DigestContent::Deleted)),
+            Err(_) => return Ok(Arc::new(DigestContent::Unknown)),
             Ok(content) => Arc::new(content),
         };
         self.contents.add(pinned, Arc::clone(&content));
@@ -111,7 +115,7 @@ fn is_pause(error: &Error) -> bool {
 }
 
 fn is_outage(error: &Error) -> bool {
-    matches!(error, Error::Unreachable { .. } | Error::Status { status: 502..=504, .. })
+    matches!(error, Error::Unreachable { .. } | Error::Status { status: 500.., .. })
 }
 
 impl Session {
@@ -139,10 +143,20 @@ impl Session {
         }
         let images = serde_json::from_slice::<Index>(&document).map(|index| index.manifests).unwrap_or_default();
         Ok(if images.is_empty() || document.len() > MAX_INDEX_BYTES {
-            DigestContent::Manifest
+            DigestContent::Opaque
         } else {
             DigestContent::Index(images)
         })
+    }
+
+    async fn still_has(self: Arc<Self>, name: &Reference, digest: &Digest) -> Result<bool> {
+        match self.request_manifest(&Method::HEAD, name, digest.as_str()).await {
+            // A mirror may lack what the registry has.
+            Err(error) if is_pause(&error) || self.endpoint.mirror => Err(error),
+            Err(Error::NoManifest(_)) => Ok(false),
+            // Other errors come from registries without `HEAD`.
+            Ok(_) | Err(_) => Ok(true),
+        }
     }
 
     /// `wanted`: a tag or a digest.

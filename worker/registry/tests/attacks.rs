@@ -261,8 +261,11 @@ async fn only_the_images_for_the_platforms_in_use_are_compared() {
     };
     let (old, attested, for_arm) = (index("a", "b", "c"), index("a", "b", "new"), index("a", "new", "c"));
     let stored = [old.clone(), attested.clone(), for_arm.clone(), "a".to_owned()];
+    let stored = Arc::new(Mutex::new(Vec::from(stored)));
+    let served = Arc::clone(&stored);
     let (registry, received) = server(move |request| {
-        let wanted = stored.iter().find(|document| request.contains(Digest::of(document.as_bytes()).as_str()));
+        let served = served.lock().unwrap();
+        let wanted = served.iter().find(|document| request.contains(Digest::of(document.as_bytes()).as_str()));
         match wanted {
             Some(document) => ok(document),
             None if request.contains("/manifests/") => refusal(404),
@@ -280,10 +283,15 @@ async fn only_the_images_for_the_platforms_in_use_are_compared() {
         ("deleted", "x86_64", false),
     ] {
         let platforms = Vec::from_iter(architectures.split(' ').map(|name| skep_image::Platform::parse(name).unwrap()));
-        let digests = [Digest::of(old.as_bytes()), Digest::of(new.as_bytes())];
+        let digests = [Digest::of(new.as_bytes()), Digest::of(old.as_bytes())];
         let is_same = registries.have_same_images(&name, digests.each_ref(), &platforms, &anonymous).await.unwrap();
         assert_eq!(is_same, expected, "{new} on {architectures}");
     }
-    let fetches = received.lock().unwrap().iter().filter(|request| request.contains("/manifests/")).count();
-    assert_eq!(fetches, 5, "each digest is fetched once");
+    let is_fetch = |request: &&String| request.starts_with("get /v2/web/manifests/");
+    assert_eq!(received.lock().unwrap().iter().filter(is_fetch).count(), 5, "each digest is fetched once");
+
+    stored.lock().unwrap().retain(|document| *document != old);
+    let (digests, platforms) =
+        ([&attested, &old].map(|text| Digest::of(text.as_bytes())), [skep_image::Platform::host()]);
+    assert!(!registries.have_same_images(&name, digests.each_ref(), &platforms, &anonymous).await.unwrap());
 }
