@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_terminal::SignalSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// The CLI exits at this signal, as Docker's does: a process with the id 1 ignores the signals that it does not handle.
 const LAST_SIGNAL: u32 = 3;
 /// How long a node may take to deliver a signal.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long the CLI waits after a signal was not delivered. The process may have just ended, and its exit code follows.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The signals that the CLI receives. They no longer end it.
 pub(crate) struct Signals {
@@ -30,23 +33,28 @@ impl Signals {
         session: impl Future<Output = anyhow::Result<T>>,
         send: impl AsyncFn(&'static str) -> skep_client::Result<()>,
     ) -> anyhow::Result<T> {
-        let forward = async {
-            for _ in 0..LAST_SIGNAL {
-                let name = tokio::select! {
-                    () = self.interrupt.recv() => "SIGINT",
-                    () = self.terminate.recv() => "SIGTERM",
-                };
-                // Ignored: the process may have ended, and the session then reports how.
-                let _ = timeout(SEND_TIMEOUT, send(name)).await;
-            }
-        };
         tokio::select! {
             biased;
             ended = session => ended,
-            () = forward => {
-                let message = format!("stopped waiting for the process: it did not exit after {LAST_SIGNAL} signals");
+            reason = self.forward(send) => {
+                let message = format!("stopped waiting for the process: {reason}");
                 Err(Hinted::new(message, "check with \"skep ps\" whether its container still runs").into())
             }
         }
+    }
+
+    /// Returns why the CLI should not wait for the process any longer.
+    async fn forward(&mut self, send: impl AsyncFn(&'static str) -> skep_client::Result<()>) -> String {
+        for _ in 0..LAST_SIGNAL {
+            let name = tokio::select! {
+                () = self.interrupt.recv() => "SIGINT",
+                () = self.terminate.recv() => "SIGTERM",
+            };
+            if !matches!(timeout(SEND_TIMEOUT, send(name)).await, Ok(Ok(()))) {
+                sleep(EXIT_TIMEOUT).await;
+                return format!("its node did not deliver {name}");
+            }
+        }
+        format!("it did not exit after {LAST_SIGNAL} signals")
     }
 }
