@@ -11,6 +11,9 @@ use skep_common::labels::{
 use crate::time;
 use crate::v1::{Annotations, ClusterSpec, HttpListeners, NodeSpec, Replicated, ServiceSpec, service_spec::Mode};
 
+/// The label of a secret or config that a user has removed while tasks needed it.
+const REMOVED: &str = "io.skep.removed";
+
 impl ServiceSpec {
     /// The value of [`Task::http_port`](crate::v1::Task) for tasks of this specification.
     pub fn task_http_port(&self) -> Option<u32> {
@@ -126,11 +129,26 @@ impl Annotations {
 
     /// Makes the object a former version, which is named after its id.
     pub fn mark_former(&mut self, id: &str) {
+        self.labels.remove(REMOVED);
         VERSION_OF.set(&mut self.labels, std::mem::replace(&mut self.name, id.to_owned()));
+    }
+
+    /// Makes the object a former version that a user has removed.
+    pub fn mark_removed(&mut self, id: &str) {
+        if !self.is_former_version() {
+            self.mark_former(id);
+        }
+        self.labels.insert(REMOVED.to_owned(), String::new());
+    }
+
+    /// Whether a user has removed this former version, so that it stays only for the tasks that need it.
+    pub fn is_removed(&self) -> bool {
+        self.labels.contains_key(REMOVED)
     }
 
     /// Gives a former version its name back.
     pub fn mark_current(&mut self) {
+        self.labels.remove(REMOVED);
         self.name = VERSION_OF.take(&mut self.labels).unwrap_or_default();
     }
 }

@@ -2,8 +2,8 @@
 //! to it by their update policy. The former version stays as long as a task, a rollback or a kept revision
 //! of a stack may need it. It gets the name back if all services return to it.
 //!
-//! A secret or config that is removed while tasks need it becomes a former version too, without a successor. It ends
-//! with the last of these tasks.
+//! A secret or config that is removed while tasks need it becomes a former version too. It ends with the last of these
+//! tasks, whatever revisions refer to it.
 
 use std::time::Duration;
 
@@ -62,10 +62,7 @@ macro_rules! versions {
                 return Action::remove(object.id(), object.meta().version);
             }
             let mut former = object.clone();
-            let annotations = former.spec.get_or_insert_default().annotations.get_or_insert_default();
-            if !annotations.is_former_version() {
-                annotations.mark_former(&object.id);
-            }
+            former.spec.get_or_insert_default().annotations.get_or_insert_default().mark_removed(&object.id);
             Action::put(former)
         }
 
@@ -79,7 +76,9 @@ macro_rules! versions {
                 return;
             }
             let Some(current) = view.$references().find(|other| other.name() == restored.name()) else {
-                draft.rename(restored);
+                if former.spec().annotations().is_removed() {
+                    draft.rename(restored);
+                }
                 return;
             };
             let has_returned = |service: &Service| {
@@ -136,7 +135,8 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
         if !(of_objects || of_tasks) {
             return Fate::Stays;
         }
-        if keeps_version(&view, annotations, id) || is_used() {
+        let is_in_revision = !annotations.is_removed() && keeps_version(&view, annotations, id);
+        if is_in_revision || is_used() {
             // A deployment decides itself which version has the name.
             let stack = annotations.stack().and_then(|name| view.stack(StackId::new(name)));
             let is_deploying = stack.is_some_and(|stack| stack.deploying().is_some());
@@ -151,11 +151,9 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
         Fate::Ends
     };
     for secret in view.former_secrets() {
-        let name = secret.spec().annotations().name_of_versions();
-        let has_successor = || view.find_secret(name).is_ok_and(|current| current.name() == name);
-        let is_used = || match has_successor() {
-            true => validate::is_secret_used(&view, secret.id()),
-            false => validate::is_secret_needed(&view, secret.id()),
+        let is_used = || match secret.spec().annotations().is_removed() {
+            true => validate::is_secret_needed(&view, secret.id()),
+            false => validate::is_secret_used(&view, secret.id()),
         };
         match fate(draft, secret.spec().annotations(), &secret.id, secret.meta(), &is_used) {
             Fate::Stays => {}
@@ -164,11 +162,9 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
         }
     }
     for config in view.former_configs() {
-        let name = config.spec().annotations().name_of_versions();
-        let has_successor = || view.find_config(name).is_ok_and(|current| current.name() == name);
-        let is_used = || match has_successor() {
-            true => validate::is_config_used(&view, config.id()),
-            false => validate::is_config_needed(&view, config.id()),
+        let is_used = || match config.spec().annotations().is_removed() {
+            true => validate::is_config_needed(&view, config.id()),
+            false => validate::is_config_used(&view, config.id()),
         };
         match fate(draft, config.spec().annotations(), &config.id, config.meta(), &is_used) {
             Fate::Stays => {}

@@ -293,8 +293,11 @@ fn with_removed_secret() -> Stepper {
 #[test]
 fn a_secret_that_is_removed_during_an_update_ends_with_its_last_task() {
     let mut w = with_removed_secret();
+    // A new secret with its name does not make it a version that a rollback could return to.
+    let data = SecretSpec { annotations: annotations("key"), data: vec![2].into(), ..Default::default() };
+    w.must(vec![Action::put(Secret { id: "new-id".into(), meta: None, spec: Some(data) })]);
     (0..120).for_each(|_| w.turn(500, 5));
-    assert_eq!((w.ready("web").len(), w.state.secrets().count()), (3, 0));
+    assert_eq!((w.ready("web").len(), w.state.secrets().count()), (3, 1));
 }
 
 #[test]
