@@ -28,6 +28,9 @@ pub const REPLAYS: u32 = 7;
 /// The wire version from which revisions store their project, their overrides and the details of their commit.
 pub const STACK_INPUTS: u32 = 7;
 
+/// The wire version from which a service has the fields that its client has sent without an effect.
+pub const INERT_FIELDS: u32 = 7;
+
 /// The oldest wire version that Skep works with.
 pub const OLDEST_WIRE: u32 = 6;
 

@@ -6,6 +6,10 @@ terraform {
   }
 }
 
+variable "image" {
+  type = string
+}
+
 variable "password" {
   type = string
 }
@@ -44,7 +48,7 @@ resource "docker_service" "web" {
 
   task_spec {
     container_spec {
-      image = "example/whoami:latest"
+      image = var.image
       env   = { MODE = "production" }
 
       secrets {
@@ -109,7 +113,7 @@ resource "docker_service" "agent" {
 
   task_spec {
     container_spec {
-      image = "example/whoami:latest"
+      image = var.image
     }
 
     resources {

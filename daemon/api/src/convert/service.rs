@@ -34,6 +34,8 @@ pub fn spec_in(model: models::ServiceSpec) -> Result<v1::ServiceSpec, Error> {
 /// # Errors
 /// See [`spec_in`].
 pub(crate) fn sent_spec_in(model: models::ServiceSpec) -> Result<v1::ServiceSpec, Error> {
+    // The fields are found by their positions in lists.
+    let model = with_ordered_networks(model);
     let sent = write(&model);
     let spec = spec_in(model)?;
     Ok(v1::ServiceSpec { inert_fields: inert_fields::find(&sent, &write(&spec_out(&spec))), ..spec })
@@ -50,9 +52,8 @@ fn sent_spec_out(spec: &v1::ServiceSpec) -> models::ServiceSpec {
     serde_json::from_value(sent).unwrap_or(converted)
 }
 
-/// Moves `Networks` into the task template, where older clients do not put it, and removes fields without a meaning in
-/// Skep.
-fn normalised(mut model: models::ServiceSpec) -> models::ServiceSpec {
+/// Moves `Networks` into the task template, where older clients do not put it.
+fn with_ordered_networks(mut model: models::ServiceSpec) -> models::ServiceSpec {
     let beside = model.networks.take().filter(|networks| !networks.is_empty());
     let Some(task) = &mut model.task_template else { return model };
     if task.networks.as_ref().is_none_or(Vec::is_empty) && beside.is_some() {
@@ -60,7 +61,15 @@ fn normalised(mut model: models::ServiceSpec) -> models::ServiceSpec {
     }
     // The order of networks has no meaning.
     task.networks.iter_mut().for_each(|networks| networks.sort_by_key(task_spec::is_bridge));
-    let Some(container) = &mut task.container_spec else { return model };
+    model
+}
+
+/// Removes fields without a meaning in Skep.
+fn normalised(model: models::ServiceSpec) -> models::ServiceSpec {
+    let mut model = with_ordered_networks(model);
+    let Some(container) = model.task_template.as_mut().and_then(|task| task.container_spec.as_mut()) else {
+        return model;
+    };
     container.privileges.iter_mut().for_each(container_spec::remove_default_profiles);
     for mount in container.mounts.iter_mut().flatten() {
         // Consistency modes are for Docker Desktop.

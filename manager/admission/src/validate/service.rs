@@ -33,6 +33,9 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     if let Some(old) = old {
         socket::remove_copies(&mut spec, old);
     }
+    if state.cluster().is_some_and(|cluster| cluster.wire_version < skep_proto::formats::INERT_FIELDS) {
+        spec.inert_fields.clear();
+    }
     labels::check_service(&spec, old)?;
     labels::check_following(&spec)?;
     socket::apply(&mut spec)?;

@@ -67,8 +67,10 @@ fn the_plan_of_opentofu_is_empty_after_each_apply_and_secrets_rotate() -> Result
     let Some(installed) = client("opentofu") else { return Ok(()) };
     let (cluster, directory) = node("opentofu", Stage::Swarm)?;
     let directory = directory.path();
-    // The provider adds the digest to an image, and ignores that in its plans only if the name has a slash.
-    cluster.skep("n1", &["tag", "whoami", "example/whoami"])?;
+    // The provider adds the digest to an image that lacks one, and then takes that for a change.
+    let found = skep_tests::api(&cluster.lab.socket("n1"), "/distribution/whoami/json")?;
+    let digest = found["Descriptor"]["digest"].as_str().context("no digest")?;
+    fs::write(directory.join("terraform.tfvars"), format!("image = \"whoami:latest@{digest}\"\n"))?;
     fs::write(directory.join("main.tf"), include_str!("../../../clients/opentofu.tf"))?;
     // With this, OpenTofu needs no `init`, and asks no registry for the provider.
     let overrides = format!("dev_overrides {{ \"kreuzwerker/docker\" = {:?} }}", installed.join("providers"));
