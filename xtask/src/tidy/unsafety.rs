@@ -21,7 +21,7 @@ pub(super) fn check(world: &World) -> Vec<String> {
     for (krate, file) in world.rust().filter(|(krate, _)| !ALLOWED_CRATES.contains(&krate.name.as_str())) {
         for line in lines_with(&code(&file.text), "unsafe") {
             wrong.push(format!(
-                "{}:{line}: unsafe code in {}; it belongs into netdrv/kernel or worker/runtime",
+                "{}:{line}: unsafe code in {}; it belongs in netdrv/kernel or worker/runtime",
                 file.path, krate.name
             ));
         }

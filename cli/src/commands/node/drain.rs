@@ -204,7 +204,7 @@ async fn wait_until_empty(client: &Client, node: &str, left_down: &[String]) -> 
         }
         if current.state() == NodeState::DOWN {
             let message = format!("node {node} is down, so it is not known whether its tasks have ended");
-            bail!(Hinted::new(message, "they end when it is back"));
+            bail!(Hinted::new(message, "its tasks stop when the node reconnects"));
         }
         if since.max(explained_at).elapsed() > REASONS_INTERVAL {
             let jobs = persistently(|| client.nodes().forecast_drain(&current, &[])).await?.jobs;

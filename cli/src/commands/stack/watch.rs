@@ -112,7 +112,7 @@ pub(super) async fn read(client: &Client, stack: &str) -> Result<Option<StackDet
             Err(error) if error.is_temporary() && started.elapsed() > RECONNECT_TIMEOUT => {
                 let hint =
                     format!("the managers continue; \"skep stack wait {stack}\" on any of them shows the result");
-                let unknown = Hinted::new(format!("the result for stack {stack} is not known"), hint);
+                let unknown = Hinted::new(format!("can't tell whether the change of stack {stack} succeeded"), hint);
                 return Err(anyhow::Error::new(error).context(unknown));
             }
             Err(error) if error.is_temporary() => tokio::time::sleep(POLL_INTERVAL).await,

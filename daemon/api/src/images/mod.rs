@@ -229,7 +229,7 @@ pub(crate) async fn create(
 pub(crate) async fn save(State(images): State<Images>, params: Params) -> Result<Response, ApiError> {
     let names: Vec<String> = params.all("names").flat_map(|names| names.split(',')).map(str::to_owned).collect();
     if names.is_empty() {
-        return Err(ApiError::bad_request("no image is named; give names"));
+        return Err(ApiError::bad_request("the parameter names is missing: list the images to save"));
     }
     archive(&images, names).await
 }

@@ -41,7 +41,9 @@ pub(crate) async fn add(swarm: Swarm, JsonBody(new): JsonBody<NewNotificationTar
     };
     // A user who swaps the arguments gives the address as the name, which errors and the audit log would show.
     if new.name.contains('/') {
-        return Err(ApiError::bad_request("Name: use letters, digits, - and _; the address belongs into URL"));
+        return Err(ApiError::bad_request(
+            "Name: use only letters, digits, - and _; did you swap the name and the URL?",
+        ));
     }
     swarm.caller.note_object(&new.name, None);
     let (id, url, format, severity) = (new.name, new.url, format.into(), severity.into());

@@ -352,7 +352,7 @@ fn check_leftover_writers(
             let (name, former, data) = (wanted.name(), writer.service.name(), &writer.data);
             return Err(Error::refused(
                 format!(
-                    "service {name} would write to {data} while service {former}, which is not in the file, still does"
+                    "services {name} and {former} would both write to {data}: {former} is not in the file, but still deployed"
                 ),
                 format!("with --prune, {name} starts after {former} stops; to run both, keep both in the file"),
             ));

@@ -216,7 +216,7 @@ fn a_service_gets_the_data_of_a_removed_one_only_when_that_has_stopped() {
         let mut shop = Shop::new();
         shop.run(&database("db", "1"));
         let refusal = shop.send(&database("postgres", "1")).unwrap_err().to_string();
-        assert!(refusal.contains("would write to data while service db"), "{refusal}");
+        assert!(refusal.contains("and db would both write to data"), "{refusal}");
         if is_removed {
             let (actions, _) = stack::remove(&shop.w.state, "shop", UnixTime::from_ns(shop.w.now)).unwrap();
             shop.commit(actions);

@@ -117,7 +117,12 @@ pub fn change(
         }
         Some(Kind::Pause(_)) => stored().map(|_| Vec::from_iter(pause(state, &request.stack)))?,
         Some(Kind::End(_)) => stored().map(|_| end(state, &request.stack))?,
-        None => return Err(Error::refused("the leader does not know this request", "complete the upgrade")),
+        None => {
+            return Err(Error::refused(
+                "the leader runs an older version of Skep",
+                "upgrade all managers, then try again",
+            ));
+        }
     };
     Ok((actions, answer))
 }
