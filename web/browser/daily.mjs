@@ -299,7 +299,7 @@ await step("pasted files show errors at their line, and are edited", async () =>
   await page.getByLabel("Upload Secret notes_key").setInputFiles({ name: "key", mimeType: "text/plain", buffer: Buffer.from("hunter2\r\n") });
   await see(page, "2", ".field:has([name='secret:notes_key']) .gutter");
   await review(page);
-  await see(page, "$WHO is empty", ".plan");
+  await see(page, "The variable WHO is not set", ".plan");
   await field(page, ".env").fill("WHO=all");
   await reviewAndDeploy(page, 1);
   await outcome(page, "deployed");
