@@ -66,6 +66,13 @@ impl Candidates {
         let status = Arc::new(draft.status(TaskState::Assigned, &message));
         for (task, node) in group.unbound.iter().zip(&chosen) {
             let node = self.table.id(*node);
+            // A node that has not reported a new volume yet does not bind tasks, but may already write to it.
+            if group.has_data
+                && let Some(writer) = former_writer(view, task, node)
+            {
+                explain::block(draft, task, Wait::Node, &explain::stopping(view, writer));
+                continue;
+            }
             match group.has_data || group.max_replicas != 0 || task.is_prepared() {
                 true => draft.assign(task, node, &status),
                 false => draft.assign_last(task, node, &status),

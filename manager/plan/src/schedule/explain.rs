@@ -39,6 +39,16 @@ pub(super) fn block(draft: &mut Draft<'_>, task: &Task, wait: Wait, why: &str) {
     draft.block(task, wait, &no_suitable_node(why));
 }
 
+/// The message of a task that waits for the end of this one, with the reason why its container does not stop.
+pub(super) fn stopping(view: &State, task: &Task) -> String {
+    let node = view.node_of(task);
+    let name = node.as_ref().map_or(task.node_id.as_str(), |node| node.name());
+    match task.status().error.as_str() {
+        "" => format!("waiting for task {} to stop on node {name}", task.name),
+        error => format!("waiting for task {} to stop on node {name}: {error}", task.name),
+    }
+}
+
 /// Why a task that has to run on one node waits. `before`: an earlier task of the same slot that still runs there.
 pub(super) fn bound(
     view: &State,
@@ -53,12 +63,7 @@ pub(super) fn bound(
     let name = table.node(at).name();
     let reason = Obstacles::of(table, at, group, full).first();
     let why = match (before, reason) {
-        (Some(before), reason) if reason != Refusal::NotReady => {
-            // The reason why the container does not stop, if its node has reported one.
-            let error = Some(before.status().error.as_str()).filter(|error| !error.is_empty());
-            let error = error.map(|error| format!(": {error}")).unwrap_or_default();
-            format!("waiting for task {} to stop on node {name}{error}", before.name)
-        }
+        (Some(before), reason) if reason != Refusal::NotReady => stopping(view, before),
         _ => text(&[(reason, 1)].into()),
     };
     if !task.node_id.is_empty() {
