@@ -115,7 +115,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     // Recover before the API is served: otherwise, running containers would be listed as created.
     node.engine().containers().recover().await;
     let backups = node.backups().clone();
-    let binary = Arc::new(BinaryFile::new(Arc::clone(&node)).context("the path of the skep binary can't be read")?);
+    let binary = Arc::new(BinaryFile::new(Arc::clone(&node)).context("failed to find the path of the skep binary")?);
     let engine = node.engine();
     let (info, cluster) = (Arc::new(InfoBackend(Arc::clone(&node))), Arc::new(ClusterBackend(Arc::clone(&node))));
     let swarm = Swarm::new(Arc::clone(&info) as _, Arc::clone(&cluster) as _, stop.clone());
@@ -165,7 +165,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     }
     if let Some(address) = node.config().api.metrics {
         let listener = tokio::net::TcpListener::bind(address).await;
-        let listener = listener.with_context(|| format!("metrics-addr {address} can't be opened"))?;
+        let listener = listener.with_context(|| format!("can't listen on metrics-addr {address}"))?;
         let server = when_loaded(loaded.clone(), skep_api::serve_metrics(metrics.clone(), listener));
         servers.spawn(stop.clone().run_until_cancelled_owned(server));
     }
@@ -207,6 +207,9 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         loaded.cancel();
         tracing::info!(version = VERSION, "daemon ready");
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+        if is_service() {
+            servers.spawn(stop.clone().run_until_cancelled_owned(host::watchdog::notify_systemd()));
+        }
         replaced = tokio::select! {
             () = wait_for_stop_signal(&mut term, &mut int, &mut hup, &reload) => None,
             path = binary.wait_for_replacement() => Some(path.to_owned()),
@@ -229,7 +232,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     };
     tokio::select! {
         () = orderly => tracing::info!("stopped"),
-        () = tokio::time::sleep(SHUTDOWN_TIMEOUT) => tracing::warn!("the stop took too long, so it was forced"),
+        () = tokio::time::sleep(SHUTDOWN_TIMEOUT) => tracing::warn!("shutdown timed out; forcing an exit"),
         () = is_signalled => {
             tracing::warn!("a second signal forced the stop");
             // The daemon must end now, and not start again with a new binary.
@@ -247,7 +250,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
 /// Runs a server of the API when `loaded` is cancelled, or after [`LOAD_TIMEOUT`].
 async fn when_loaded(loaded: CancellationToken, server: impl Future<Output = ()>) {
     if tokio::time::timeout(LOAD_TIMEOUT, loaded.cancelled()).await.is_err() {
-        tracing::warn!(waited = ?LOAD_TIMEOUT, "the swarm's state is not loaded yet; the API answers without it");
+        tracing::warn!(waited = ?LOAD_TIMEOUT, "the swarm's state is not loaded yet; serving the API anyway");
     }
     server.await;
 }

@@ -41,6 +41,13 @@ start_container() {
     run skep run --detach --name web --restart always --publish 8080:80 whoami
 }
 
+# The request waits in the socket that systemd keeps, until the watchdog has restarted the daemon.
+hang_daemon() {
+    hung=$(systemctl show --property MainPID --value skep)
+    kill -STOP "$hung"
+    timeout 300 skep ps && [ ! -e "/proc/$hung" ]
+}
+
 all_nodes_answer() {
     for n in 1 2 3; do curl --fail --silent --show-error --max-time 60 --output /dev/null "http://192.0.2.$n:8080/" || return; done
 }
@@ -49,6 +56,7 @@ echo "== the Debian package"
 run dpkg --install ./skep_*_amd64.deb
 start_container
 keeps_containers dpkg --install ./skep_*_amd64.deb
+keeps_containers hang_daemon
 run systemctl is-active skep
 run dpkg --purge skep
 nothing_is_left
