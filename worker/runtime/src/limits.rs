@@ -99,9 +99,13 @@ fn memory(wanted: &Resources, unified: bool, swap_counted: bool) -> Vec<Setting>
 }
 
 /// Converts shares of version 1 (2 to 262144, default 1024) to weights of version 2 (1 to 10000, default 100).
+///
+/// The curve is the parabola, on logarithmic scales, through these three pairs. runc and crun use the same one. A
+/// straight line would put 2048 shares below a container without shares.
 fn weight_of_shares(shares: u64) -> u64 {
-    let shares = shares.clamp(2, 262_144);
-    1 + ((shares - 2) * 9999) / 262_142
+    let log = (shares.clamp(2, 262_144) as f64).log2();
+    let exponent = (log - 1.0) * (log + 126.0) / 612.0;
+    10_f64.powf(exponent).round() as u64
 }
 
 /// The controller and the file for a container's share of the I/O of all block devices.
@@ -164,6 +168,14 @@ mod tests {
     }
 
     #[test]
+    fn shares_above_the_default_give_a_weight_above_the_default() {
+        assert_eq!(
+            [0, 2, 512, 1024, 2048, 262_144, u64::MAX].map(weight_of_shares),
+            [1, 1, 58, 100, 173, 10_000, 10_000]
+        );
+    }
+
+    #[test]
     fn cpu_and_process_limits() {
         let wanted = Resources {
             nano_cpus: Some(500_000_000),
@@ -172,7 +184,7 @@ mod tests {
             cpuset_cpus: "0-1".into(),
             ..Resources::default()
         };
-        let second = [("cpu.max", "50000 100000"), ("cpu.weight", "39"), ("cpuset.cpus", "0-1"), ("pids.max", "9")];
+        let second = [("cpu.max", "50000 100000"), ("cpu.weight", "100"), ("cpuset.cpus", "0-1"), ("pids.max", "9")];
         assert_eq!(written(&wanted, true, true), second.map(|(file, value)| (file, value.to_owned())));
         assert!(written(&wanted, false, true).contains(&("cpu.cfs_quota_us", "50000".to_owned())));
         let small = Resources { nano_cpus: Some(1_000_000), ..Resources::default() };
