@@ -133,9 +133,15 @@ impl BackupPlan {
         labels.extend(plan.into_iter().filter(|(name, _)| name.starts_with(PREFIX)));
     }
 
-    /// Replaces the labels about backups by those of this plan. Defaults get no label.
+    /// Whether the labels of two volumes describe the same plan in the same words.
+    pub fn is_same(a: &Labels, b: &Labels) -> bool {
+        let of_plan = |label: &(&String, &String)| belongs_to_plan(label.0);
+        a.iter().filter(of_plan).eq(b.iter().filter(of_plan))
+    }
+
+    /// Replaces the labels of a volume's plan by those of this plan. Defaults get no label.
     pub fn write(&self, labels: &mut Labels) {
-        labels.retain(|name, _| !name.starts_with(PREFIX));
+        labels.retain(|name, _| !belongs_to_plan(name));
         let texts = [
             (BACKUP_TARGET, &self.target),
             (BACKUP_BEFORE, &self.before),
@@ -162,11 +168,26 @@ impl BackupPlan {
     }
 }
 
+/// `skep.backup.exclude` is about the backups of the swarm, and outlives the volume's own plan.
+fn belongs_to_plan(label: &str) -> bool {
+    label.starts_with(PREFIX) && label != BACKUP_EXCLUDE.name
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::labels::labels;
+
+    #[test]
+    fn a_volume_stays_excluded_when_its_plan_changes() {
+        let excluded = labels(&[(BACKUP_EXCLUDE.name, "true")]);
+        let mut written = labels(&[(BACKUP_EXCLUDE.name, "true"), (BACKUP_TARGET.name, "/backup")]);
+        assert!(!BackupPlan::is_same(&written, &Labels::new()));
+        BackupPlan::default().write(&mut written);
+        assert_eq!(written, excluded);
+        assert!(BackupPlan::is_same(&written, &Labels::new()));
+    }
 
     #[test]
     fn labels_are_read_and_written() {
@@ -191,10 +212,10 @@ mod tests {
             (&[(BACKUP_KEEP.name, "7")][..], "no effect without skep.backup.target"),
             (&[target, (BACKUP_KEEP.name, "x")], "use a number"),
             (&[target, (BACKUP_KEEP.name, "0")], "from 1 on"),
-            (&[target, (BACKUP_SCHEDULE.name, "0 25 * * *")], "each night at three"),
-            (&[target, (BACKUP_SCHEDULE.name, "0 0 30 2 *")], "no such day"),
+            (&[target, (BACKUP_SCHEDULE.name, "0 25 * * *")], "every day at 03:00"),
+            (&[target, (BACKUP_SCHEDULE.name, "0 0 30 2 *")], "matches no date"),
             (&[target, (BACKUP_TIME_ZONE.name, "Berlin")], "use a name such as"),
-            (&[target, (BACKUP_SUSPENDED.name, "true")], "no manager has confirmed it"),
+            (&[target, (BACKUP_SUSPENDED.name, "true")], "schedule is paused"),
             (&[target, ("skep.backup.every", "1d")], "unknown label skep.backup.every"),
         ] {
             let error = BackupPlan::parse(&labels(wrong)).unwrap_err().to_string();

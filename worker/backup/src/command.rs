@@ -30,7 +30,7 @@ const SERVICE_LABELS: [&str; 2] = ["com.docker.swarm.service.name", "com.docker.
 pub(crate) enum CommandError {
     #[error(transparent)]
     Engine(#[from] skep_engine::Error),
-    #[error("it did not end within {} hours", TIMEOUT.as_secs() / 3600)]
+    #[error("timed out after {} hours", TIMEOUT.as_secs() / 3600)]
     Timeout,
     #[error("exit code {code}{}{output}", if output.is_empty() { "" } else { ": " })]
     Exit { code: i32, output: String },
@@ -40,14 +40,36 @@ pub(crate) enum CommandError {
     Output(#[from] io::Error),
 }
 
+/// A plan without commands gets those in the mount labels of a running container. They say how to read that
+/// application's data consistently, whichever repository or schedule the backup has.
+pub(crate) fn with_defaults_of_mounts(engine: &Engine, volume: &str, plan: BackupPlan) -> BackupPlan {
+    if plan.has_commands() {
+        return plan;
+    }
+    let users = active_users(engine, volume);
+    let mounts = users.iter().flat_map(|container| mount_options(&container.record, volume));
+    let mut stated = mounts.filter_map(|options| BackupPlan::parse_any(&options.labels).ok());
+    match stated.find(BackupPlan::has_commands) {
+        Some(BackupPlan { before, after, archive, dump, container, .. }) => {
+            BackupPlan { before, after, archive, dump, container, is_confined: true, ..plan }
+        }
+        None => plan,
+    }
+}
+
+/// The running containers that mount a volume. A shell in a one-off task must not make the choice ambiguous.
+fn active_users(engine: &Engine, volume: &str) -> Vec<ContainerInfo> {
+    let mut users = engine.containers().running_users(volume);
+    users.retain(|container| !container.record.spec.as_ref().is_some_and(|spec| spec.is_idle()));
+    users
+}
+
 /// The container for the commands of a backup. `None`: there are no commands.
 pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Result<Option<String>> {
     if !plan.has_commands() {
         return Ok(None);
     }
-    let mut users = engine.containers().running_users(volume);
-    // Someone's shell in a one-off task must not make the choice ambiguous.
-    users.retain(|container| !container.record.spec.as_ref().is_some_and(|spec| spec.is_idle()));
+    let mut users = active_users(engine, volume);
     users.retain(|container| may_run(&container.record, volume, plan));
     if !plan.container.is_empty() {
         users.retain(|container| is_named(container, &plan.container));
@@ -58,7 +80,7 @@ pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Res
             let named = if plan.container.is_empty() { String::new() } else { format!(" {}", plan.container) };
             let how = if plan.is_confined { " with these labels in its mount" } else { "" };
             Err(Error::Conflict(format!(
-                "no running container{named} uses volume {volume}{how}, so the commands of its backup can't run"
+                "can't run the backup commands: no running container{named} uses volume {volume}{how}"
             )))
         }
         several => {

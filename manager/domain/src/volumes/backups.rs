@@ -91,8 +91,8 @@ pub(super) fn last_backup_ns(state: &State, volume: &Volume) -> i64 {
 fn adopt(state: &State, volume: &mut Volume, plan: &Labels) {
     let is_on_manager = state.node(volume.node_id()).is_some_and(|node| node.spec().role() == Role::Manager);
     let requested = std::mem::take(&mut volume.requested_backup_labels);
-    let is_confirmed =
-        is_on_manager || plan.is_empty() || [requested, BackupPlan::labels(&volume.labels)].contains(plan);
+    let expected = [&Labels::new(), &requested, &volume.labels];
+    let is_confirmed = is_on_manager || expected.iter().any(|labels| BackupPlan::is_same(labels, plan));
     volume.backup_unconfirmed = !is_confirmed;
     volume.backup_labels.clone_from(plan);
 }

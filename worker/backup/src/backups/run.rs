@@ -82,7 +82,8 @@ impl Backups {
         // A recovery would take the snapshot for the newest data, and `keep` would remove the last good one.
         let is_own = own.is_some_and(|own| own.target.trim_end_matches('/') == plan.target.trim_end_matches('/'));
         if (is_own || save || location.is_of_swarm) && self.0.engine.volumes().is_outdated(volume) {
-            let message = format!("volume {volume} has other or older data on this node than its tasks have last used");
+            let message =
+                format!("this node's copy of volume {volume} does not have the data that its tasks last used");
             return Err(Error::conflict(message, "back it up to another place; \"skep status\" shows your choices"));
         }
         // The directory of a disk that is not mounted looks like the place for a new repository.
@@ -98,7 +99,8 @@ impl Backups {
                 this.publish(volume, Some(occasion.scheduled_ns().unwrap_or(started_ns)));
             }
             let to = BackupTarget { location, create, is_scheduled: occasion.scheduled_ns().is_some() };
-            let result = this.run_with_commands(volume, &plan, to, context).await;
+            let with_commands = command::with_defaults_of_mounts(&this.0.engine, volume, plan.clone());
+            let result = this.run_with_commands(volume, &with_commands, to, context).await;
             let run = this.note(volume, &plan.target, started_ns, occasion, result).await?;
             if save {
                 let mut labels = this.0.engine.volumes().find(volume)?.labels.clone();
@@ -136,9 +138,9 @@ impl Backups {
 
     async fn change_history(&self, volume: &str, change: impl FnOnce(&mut History) + Send + 'static) -> Result<()> {
         let (this, name) = (self.clone(), volume.to_owned());
-        spawn_blocking(move || this.0.histories.change(&name, change)).await?.map_err(|error| {
-            Error::Failed(format!("the state of the backups of volume {volume} can't be written: {error}"))
-        })
+        spawn_blocking(move || this.0.histories.change(&name, change))
+            .await?
+            .map_err(|error| Error::Failed(format!("failed to save the backup history of volume {volume}: {error}")))
     }
 
     /// Notes the result of a backup in the volume's history and in the log.
@@ -157,13 +159,15 @@ impl Backups {
         match (snapshot.is_empty(), error.is_empty()) {
             (true, _) => tracing::error!(volume, error, "the backup of the volume failed"),
             (false, true) => tracing::info!(volume, snapshot, size, added, "volume backed up"),
-            (false, false) => tracing::error!(volume, snapshot, error, "volume backed up, with an error"),
+            (false, false) => {
+                tracing::error!(volume, snapshot, error, "the volume was backed up, but a later step failed")
+            }
         }
         // The next daemon repeats a backup that the shutdown has interrupted.
         if occasion != Occasion::Swarm && (!run.snapshot.is_empty() || !self.0.stop.is_cancelled()) {
             let run = run.clone();
             if let Err(error) = self.change_history(volume, |history| history.add(run)).await {
-                tracing::warn!(volume, %error, "the result of the backup is not stored");
+                tracing::warn!(volume, %error, "failed to add the backup's outcome to the volume's backup history");
             }
             self.publish(volume, None);
         }
@@ -196,7 +200,7 @@ impl Backups {
         let result = match before {
             Ok(()) => self.read_volume(volume, plan.clone(), container.clone(), to, context).await,
             Err(error) => Err(Error::Conflict(format!(
-                "volume {volume} was not backed up: the command before it failed: {error}"
+                "volume {volume} was not backed up: the pre-backup command failed: {error}"
             ))),
         };
         let mut errors = Vec::new();
@@ -248,7 +252,10 @@ impl Backups {
         let (created, data_version) = (self.created(volume), self.0.engine.volumes().find(volume)?.data_version);
         let work = move || {
             if is_within(Path::new(&location.target), content.path()) {
-                let message = format!("the repository {} is in volume {name} itself", location.target);
+                let message = format!(
+                    "can't store the backup in {}: that directory is inside volume {name}, which is being backed up",
+                    location.target
+                );
                 return Err(std::io::Error::other(Hinted::new(message, "use another directory")));
             }
             super::swarm::require_shared(&location)?;
@@ -257,7 +264,8 @@ impl Backups {
                 if error.kind() != std::io::ErrorKind::NotFound || create {
                     return error;
                 }
-                let message = format!("the repository of its earlier backups is gone from {}", location.target);
+                let message =
+                    format!("the repository with the volume's earlier backups is missing from {}", location.target);
                 std::io::Error::other(Hinted::new(
                     message,
                     "mount its disk, or run \"skep backup enable\" for the volume again to begin a new one",
@@ -271,9 +279,9 @@ impl Backups {
                 let store = |reader: &mut dyn Read| store(reader, content.path(), scratch.path());
                 command::capture(&inner.engine, container, line, &stop, store).map_err(|error| match error {
                     command::CommandError::Output(error) => {
-                        io::Error::other(format!("its {what} can't be stored: {error}"))
+                        io::Error::other(format!("failed to store the volume's {what}: {error}"))
                     }
-                    error => io::Error::other(format!("the command for its {what} failed: {error}")),
+                    error => io::Error::other(format!("the command that produces the volume's {what} failed: {error}")),
                 })?;
                 io::Result::Ok(Some(scratch))
             };
