@@ -166,6 +166,10 @@ pub(crate) async fn remove(
         // That copy may be the last one.
         return Ok(StatusCode::NO_CONTENT);
     }
+    if has_only_retained && claim.may_be_lost && !params.flag("force") {
+        let message = format!("can't remove this retained copy of volume {name}: it may be the only copy left");
+        return Err(ApiError::conflict(Hinted::new(message, "recover the volume first, or add --force")));
+    }
     engine.containers().release_copy(&name);
     match engine.volumes().remove(&name).await {
         Err(Error::NoVolume(_)) if params.flag("force") => {}

@@ -95,15 +95,20 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
         "exit code 1: cat",
     )?;
     site.prints("n1", "skep status --all || true", "backup of volume data failed")?;
+    // The dump in the mount's labels also applies to the volume's own backups, and outlives their schedule.
+    let enable_own = "skep backup enable --node n2 data -r $PWD/own --env-file $PWD/env --schedule '0 0 29 2 *'";
+    site.refuses("n1", enable_own, "exit code 1: cat")?;
+    site.run("n1", "skep backup disable --node n2 data")?;
+    site.refuses("n1", "skep backup create", "exit code 1: cat")?;
     fs::write(site.file("n2", "data/rows")?, "first")?;
     site.prints("n1", "skep backup create", "volume data: backed up")?;
     site.refuses("n1", "skep secret rm backup", "in use by the backups")?;
-    site.refuses("n1", "skep volume recover --yes data", "is not lost")?;
+    site.refuses("n1", "skep volume recover --yes data", "needs no recovery")?;
     ensure!(!site.directory.path().join("all/volumes/cache").exists());
     // So the node of the volume has not got the password of the swarm's state.
     site.refuses("n2", "skep backup ls data -r $PWD/all/volumes/data --env-file $PWD/env", "password")?;
     let given = "RESTIC_PASSWORD=sesame skep";
-    site.refuses("n1", &format!("{given} backup create data -r $PWD/all"), "has the backups of a swarm")?;
+    site.refuses("n1", &format!("{given} backup create data -r $PWD/all"), "contains the backups of a swarm")?;
     site.refuses("n1", &format!("{given} backup ls data -r $PWD/other"), "must not get the password")?;
     let made = site.run("n1", "skep backup create --node n2 data")?;
     let snapshot = made.split_whitespace().nth(1).context("no snapshot")?;
@@ -173,13 +178,13 @@ fn a_backup_replaces_the_content_of_a_volume_that_is_in_use() -> Result<()> {
     in_task("echo good > /data/rows")?;
     site.run("n1", "skep backup enable data -r $PWD/own --env-file $PWD/env --schedule '0 0 29 2 *'")?;
     in_task("echo damaged > /data/rows; echo newer > /other/rows")?;
-    site.refuses("n1", "skep backup restore data --restart --force --snapshot 0000", "has a snapshot 0000")?;
+    site.refuses("n1", "skep backup restore data --restart --force --snapshot 0000", "snapshot 0000 of a lost")?;
     site.refuses("n1", "skep backup restore data --restart", "--force")?;
 
     // A container that the managers can't stop would block the switch, with the service down.
     site.cluster.load_shell("n2")?;
     site.run("n2", "skep run --detach --name reader --volume data:/data:ro busybox sleep 1d")?;
-    site.refuses("n1", "skep backup restore data --restart --force", "its content is unchanged")?;
+    site.refuses("n1", "skep backup restore data --restart --force", "no data was changed")?;
     ensure!(in_task("cat /data/rows")?.trim() == "damaged");
     site.run("n2", "skep rm --force reader")?;
 
@@ -203,8 +208,8 @@ fn a_recovery_takes_the_newer_of_a_retained_copy_and_a_backup() -> Result<()> {
     site.start_db("--mount source=data,target=/data")?;
     fs::write(site.file("n2", "data/rows")?, "backed up")?;
     let backup = "skep backup create --node n2 data -r $PWD/own --env-file $PWD/env";
-    site.refuses("n1", &format!("{backup} --dump true"), "has written nothing")?;
-    site.refuses("n1", &format!("{backup} --archive 'tar -c -C / data'"), "none of the names")?;
+    site.refuses("n1", &format!("{backup} --dump true"), "wrote nothing")?;
+    site.refuses("n1", &format!("{backup} --archive 'tar -c -C / data'"), "no top-level file")?;
     site.refuses("n1", &format!("{backup} --archive 'tar -c -C /data .; exit 3'"), "exit code 3")?;
     let enable = backup.replace("create", "enable");
     site.run("n1", &format!("{enable} --archive 'echo noise >&2; tar -c -C /data .' --schedule '0 0 29 2 *'"))?;
@@ -215,6 +220,7 @@ fn a_recovery_takes_the_newer_of_a_retained_copy_and_a_backup() -> Result<()> {
 
     site.lose("n3")?;
     site.prints("n1", "skep backup ls data", "n2")?;
+    site.refuses("n1", "skep volume rm n2/data", "may be the only copy left")?;
     site.run("n1", "skep backup restore --node n1 data")?;
     assert_eq!(fs::read_to_string(site.file("n1", "data/rows")?)?, "backed up");
     site.refuses("n1", "skep volume recover --yes --to n1 data", "newest copy of volume data is on node n2")?;
