@@ -48,7 +48,9 @@ pub(crate) fn answer_shell(version: &BinaryVersion) {
 /// Prints the script for a shell.
 pub(crate) fn print_script(shell: Shell) -> Result<()> {
     let shells = Shells::builtins();
-    let completer = shells.completer(&shell.to_string()).with_context(|| format!("{shell} has no completion"))?;
+    let completer = shells
+        .completer(&shell.to_string())
+        .with_context(|| format!("shell completion is not available for {shell}"))?;
     let mut script = Vec::new();
     completer.write_registration(VARIABLE, "skep", "skep", "skep", &mut script)?;
     if shell == Shell::Zsh {

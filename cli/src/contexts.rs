@@ -189,7 +189,7 @@ pub(crate) fn remove(name: &str, force: bool) -> Result<()> {
     for directory in [meta, tls] {
         match std::fs::remove_dir_all(&directory) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("{} can't be removed", directory.display()));
+                return Err(error).with_context(|| format!("failed to remove {}", directory.display()));
             }
             _ => {}
         }

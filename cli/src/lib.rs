@@ -103,7 +103,7 @@ fn run_command(binary: &dyn Binary, cli: Cli) -> Result<ExitCode> {
         Command::Tunnel { directory } => skep_tunnel::run(&directory).map(|()| ExitCode::SUCCESS),
         // It needs no node, so a current context that this binary can't use is no error.
         Command::Swarm(commands::swarm::Command::Init(ref args)) if let Some(server) = &args.server => {
-            ensure!(!cli.node.is_given(), "the command names its server: remove --host and --context");
+            ensure!(!cli.node.is_given(), "--host and --context can't be combined with ssh://SERVER");
             runtime()?.block_on(commands::swarm::init_server(server, args)).map(|()| ExitCode::SUCCESS)
         }
         command => {

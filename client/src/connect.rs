@@ -223,7 +223,7 @@ impl NodeAddress {
                 let waiting = tokio::spawn(async move { child.wait().await });
                 let _process = cfg!(windows).then(|| AbortOnDropHandle::new(waiting));
                 Box::new(tokio::io::join(
-                    output.ok_or_else(|| io::Error::other("ssh has no output"))?,
+                    output.ok_or_else(|| io::Error::other("the standard output of ssh can't be read"))?,
                     ChildInput { pipe: input, _process },
                 ))
             }

@@ -140,7 +140,7 @@ pub fn rename_commands(message: &str) -> String {
 fn no_node() -> Hinted {
     let hint = "for a new server, run `skep swarm init ssh://root@SERVER`; for one that has Skep, run `skep context \
                 create NAME --docker host=ssh://root@SERVER` and `skep context use NAME`";
-    Hinted::new("no node is selected, and nodes run only on Linux", hint)
+    Hinted::new("no server to connect to is configured, and the Skep daemon runs only on Linux", hint)
 }
 
 fn cannot_connect(host: &str) -> Hinted {
@@ -173,7 +173,7 @@ pub enum ConnectError {
     #[error("the client certificate does not match its key")]
     KeyMismatch(#[source] rustls::Error),
     /// The server has not proved that it is a manager of the token's swarm.
-    #[error("it is not a manager of the swarm that has made this token, so the token was not sent")]
+    #[error("the token was not sent: the server is not a manager of the swarm that issued it")]
     OtherSwarm(#[source] io::Error),
     /// The program `ssh` does not start.
     #[error("ssh can't be run")]

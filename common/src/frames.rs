@@ -24,10 +24,10 @@ pub enum Output {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The first byte is not the number of a stream.
-    #[error("the output is damaged: there is no stream {0}")]
+    #[error("the output stream is corrupt: unknown stream type {0}")]
     Stream(u8),
     /// The length is above the limit.
-    #[error("the output is damaged: a frame of {0} bytes")]
+    #[error("the output stream is corrupt: a frame of {0} bytes exceeds the size limit")]
     Length(usize),
 }
 

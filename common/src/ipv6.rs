@@ -22,10 +22,10 @@ pub enum PrefixError {
     #[error("invalid IPv6 subnet {0:?}: write it as fd00:1::/64")]
     Syntax(String),
     /// The prefix overlaps with the addresses for this purpose.
-    #[error("{0} holds {1} addresses: choose another prefix")]
+    #[error("{0} overlaps with {1} addresses: choose another prefix")]
     Reserved(Ipv6Net, &'static str),
     /// The prefix has no room for the host part of this IPv4 subnet.
-    #[error("prefix {0} is too small for the hosts of {1}: use a prefix length of at most {max}", max = 96 + .1.prefix_len())]
+    #[error("prefix {0} is too small to map IPv4 subnet {1}: use a prefix length of at most {max}", max = 96 + .1.prefix_len())]
     TooSmall(Ipv6Net, Ipv4Net),
 }
 

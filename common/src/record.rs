@@ -33,9 +33,9 @@ pub struct Found<T> {
 enum Damage {
     #[error("it is empty")]
     Empty,
-    #[error("it is cut short")]
+    #[error("the file is truncated")]
     Truncated,
-    #[error("its checksum is wrong")]
+    #[error("the file's checksum does not match")]
     Checksum,
 }
 

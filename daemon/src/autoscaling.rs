@@ -26,7 +26,9 @@ pub(crate) async fn run(node: Arc<Node>, api: Api) {
         let (range, points) = (HISTORY.as_secs() as u32, (HISTORY.as_secs() / PERIOD.as_secs()) as u32);
         match api.history(&HistoryQuery { range, points, service, ..HistoryQuery::default() }).await {
             Ok(history) => manager.autoscale(&periods(&history, points)).await,
-            Err(error) => tracing::warn!(%error, "autoscaling has no metrics, and changes nothing"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to get metrics for autoscaling; replica counts stay unchanged")
+            }
         }
     }
 }

@@ -111,7 +111,7 @@ pub(crate) async fn run(
         }
         if disk.is_under_pressure {
             if let Err(error) = remove_build_cache(Arc::clone(&store)).await {
-                tracing::warn!(error = format!("{error:#}"), "the build cache can't be removed");
+                tracing::warn!(error = format!("{error:#}"), "failed to remove the build cache");
             }
             if let Some(assignments) = assignments() {
                 remove_ended_tasks(&engine, &assignments).await;

@@ -39,10 +39,10 @@ pub fn run(options: &Options) -> Result<usize> {
         let ended = join_all(ids.iter().map(|id| end(&runtime, id))).await;
         let removed = netdrv::Driver::teardown(&node::network_config(&config)?).await;
         let ended: Vec<bool> = ended.into_iter().collect::<Result<_>>()?;
-        removed.context("the networks of this node could not be removed; a restart of the machine removes them")?;
+        removed.context("failed to remove the networks of this node; reboot the machine to remove them")?;
         router_stopped?;
         let unmounted = skep_engine::unmount_pool(&config.data_dir.join("engine"));
-        unmounted.context("the volumes with standby copies can't be unmounted")?;
+        unmounted.context("failed to unmount the volumes with standby copies")?;
         Ok(ended.into_iter().filter(|was_running| *was_running).count())
     })
 }
@@ -58,7 +58,7 @@ async fn end(runtime: &Runtime, id: &str) -> Result<bool> {
     if tokio::time::timeout(GRACE, runtime.wait(id)).await.is_err() {
         let _ = runtime.signal(id, KILL).await;
         let killed = tokio::time::timeout(KILL_TIMEOUT, runtime.wait(id)).await;
-        killed.with_context(|| format!("container {id} can't be killed; restart the machine"))??;
+        killed.with_context(|| format!("failed to kill container {id}; restart the machine"))??;
     }
     Ok(true)
 }

@@ -15,7 +15,7 @@ pub(crate) async fn run(logs: KeptLogs, retention: LogRetention, stop: Cancellat
         let (logs, cancelled) = (logs.clone(), stop.clone());
         let round = move || logs.compress_and_expire(retention, &|| cancelled.is_cancelled());
         if let Ok(Err(error)) = spawn_blocking(round).await {
-            tracing::warn!(%error, "the kept logs of services can't be compressed or removed");
+            tracing::warn!(%error, "failed to compress or remove old service logs");
         }
         if stop.run_until_cancelled(tokio::time::sleep(PAUSE)).await.is_none() {
             return;

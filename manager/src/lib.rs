@@ -135,7 +135,7 @@ pub enum Error {
     #[error(transparent)]
     Raft(#[from] raft::Error),
     /// The first objects of a new cluster were not committed.
-    #[error("the first objects of the new cluster could not be written")]
+    #[error("the initial state of the new cluster could not be stored")]
     FirstState(#[source] store::Error),
     /// After `--force-new-cluster`, the state still lists other managers.
     #[error(

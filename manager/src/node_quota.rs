@@ -73,7 +73,9 @@ impl Quotas {
         self.with(node_id, now, |quota| {
             let paid_at = quota.paid_at.max(now) + cost;
             if paid_at > now + BURST {
-                return Err(Status::resource_exhausted(format!("node {node_id} sends changes too fast; try again")));
+                return Err(Status::resource_exhausted(format!(
+                    "node {node_id} exceeded its rate limit for changes; try again"
+                )));
             }
             quota.paid_at = paid_at;
             Ok(())

@@ -12,7 +12,7 @@ use skep_state::State;
 /// A state has a wire version before [`formats::OLDEST_WIRE`].
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the state of the swarm has wire version {found} and was not changed: this version of Skep needs at least {}. \
+    "can't load the swarm's data: it has wire version {found}, and this Skep needs at least {}. Nothing was changed. \
      Upgrade all nodes to Skep of commit {}, back up the swarm with it, and restore that backup with this version",
     formats::OLDEST_WIRE,
     formats::OLDEST_COMMIT

@@ -58,7 +58,9 @@ impl peers_server::Peers for PeersService {
         let peer = self.control.require_current_manager(&request)?;
         let request = request.into_inner();
         if peer.node_id != request.node_id() {
-            return Err(Status::permission_denied("a manager can join only as itself"));
+            return Err(Status::permission_denied(
+                "request denied: the node id in the join request does not match the manager's certificate",
+            ));
         }
         let view = self.control.store.view();
         let node = view.state.node(request.node_id());
@@ -71,7 +73,7 @@ impl peers_server::Peers for PeersService {
         let other = view.state.managers().find(|other| other.id != node.id && other.raft_id() == Some(raft_id));
         if let Some(other) = other.filter(|_| raft_id != 0) {
             return Err(Status::already_exists(format!(
-                "node {} has the Raft id {raft_id}; choose another one",
+                "can't join as a manager: node {} already uses the Raft id {raft_id}",
                 other.id
             )));
         }
@@ -106,7 +108,9 @@ impl peers_server::Peers for PeersService {
                 }
                 Err(raft_error(error))
             }
-            Err(_) => Err(Status::deadline_exceeded("the new manager did not catch up within 30 s; it may try again")),
+            Err(_) => Err(Status::deadline_exceeded(
+                "the new manager did not copy the swarm's state within 30 s; try joining again",
+            )),
         }
     }
 
@@ -115,7 +119,9 @@ impl peers_server::Peers for PeersService {
         let peer = require_manager(&request)?;
         let request = request.into_inner();
         if peer.node_id != request.node_id() {
-            return Err(Status::permission_denied("a manager can remove only itself"));
+            return Err(Status::permission_denied(
+                "request denied: a manager asked to leave the swarm on behalf of another node",
+            ));
         }
         self.require_leader()?;
         remove_member(&self.control, request.node_id()).await?;
@@ -195,7 +201,7 @@ impl PeersService {
             tracing::warn!(
                 node.id = before.id,
                 error = status.message(),
-                "a manager that was not added is still listed"
+                "a node failed to join as a manager, but is still listed as one"
             );
         }
     }
@@ -233,7 +239,7 @@ pub(crate) async fn remove_member(control: &Control, node_id: &NodeId) -> Result
         // Already removed by an earlier attempt.
         Ok(Ok(()) | Err(raft::Error::UnknownMember { .. })) => {}
         Ok(Err(error)) => return Err(raft_error(error)),
-        Err(_) => return Err(Status::deadline_exceeded("the change of members did not finish within 30 s")),
+        Err(_) => return Err(Status::deadline_exceeded("adding or removing a manager did not finish within 30 s")),
     }
     let change = NodeChange { id: node_id.to_string(), clear_manager: true, ..NodeChange::default() };
     change_node(control, change).await

@@ -136,7 +136,7 @@ impl raft::Authorizer for MemberAuthorizer {
             Some(Proof(proof)) if self.is_proven(&peer.node_id, id, proof) => Ok(()),
             // Not `permission_denied`, which tells the caller that it was removed. It may only have no state yet.
             _ => Err(Status::unauthenticated(format!(
-                "node {} did not prove that it has the Raft id {id:x} in this cluster",
+                "node {} failed to authenticate as the manager with Raft id {id:x}",
                 peer.node_id
             ))),
         }

@@ -26,7 +26,8 @@ impl SideRuntime {
     pub fn handle(&self) -> Option<&Handle> {
         let start = || {
             Builder::new_multi_thread().thread_name(self.threads).enable_all().build().inspect_err(|error| {
-                tracing::warn!(%error, "can't start the threads for many workers; restart the daemon, or reconnects may cause elections");
+                tracing::warn!(%error, "failed to start the threads that serve worker nodes; restart the daemon, or \
+                    many workers reconnecting at once may cause a leader election");
             })
         };
         self.runtime.get_or_init(start).as_ref().ok().map(Runtime::handle)

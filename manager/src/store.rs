@@ -194,7 +194,10 @@ pub enum Error {
     #[error(transparent)]
     Raft(#[from] raft::Error),
     /// The state machine's reply could not be decoded.
-    #[error("the reply of the state machine could not be decoded; do all managers run the same version of Skep? {0}")]
+    #[error(
+        "failed to decode the result of a change to the swarm: {0}; check that all managers run the same \
+        version of Skep"
+    )]
     Reply(#[from] prost::DecodeError),
 }
 

@@ -51,7 +51,7 @@ pub enum Error {
         "{}",
         Hinted::new(
             "the unlock key does not match this manager's state",
-            "it has the form SWMKEY-1-…; an earlier key is valid for a manager \
+            "the key looks like SWMKEY-1-…; use the previous key for a manager \
          that was not running when the key was rotated",
         )
     )]

@@ -242,7 +242,10 @@ fn open(config: &Config, opening: Opening) -> Result<(Reconciler, Pins)> {
     if names.balancing == Balancing::Ipvs
         && let Err(error) = ipvs::Socket::open(&node)
     {
-        tracing::warn!(%error, "services are balanced by nftables; load the module ip_vs to use IPVS");
+        tracing::warn!(
+            %error,
+            "IPVS is unavailable, so load balancing uses nftables; load the kernel module ip_vs to use IPVS"
+        );
         names.balancing = Balancing::Nftables;
     }
     let tunnel = config.encryption.as_ref().map(|encryption| Tunnel::new(encryption, pins.tunnel()));

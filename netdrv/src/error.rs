@@ -49,19 +49,19 @@ pub enum Error {
     #[error("proxy for IPv6 clients of published ports: {0}")]
     Proxy(skep_resolver::Error),
     /// A step needs a link that doesn't exist.
-    #[error("link {0} is missing; it is made again in the next round")]
+    #[error("network interface {0} is missing; it will be recreated automatically")]
     NoLink(String),
     /// The parent link of a network doesn't exist.
     #[error("this node has no network interface {0}, which the container's network has as its parent")]
     NoParent(String),
     /// The namespace of a step is not open.
-    #[error("{0}: its namespace isn't open")]
+    #[error("{0}: the network namespace is not open")]
     NoNamespace(NamespaceId),
     /// Another program has the UDP port of VXLAN.
     #[error("overlay networks don't reach other nodes: another program uses UDP port {0}; stop that program")]
     VxlanPortInUse(u16),
     /// Another step for a VXLAN device failed.
-    #[error("an overlay network doesn't reach other nodes: {0}")]
+    #[error("failed to connect an overlay network to other nodes: {0}")]
     Vxlan(Box<Error>),
     /// The encrypted tunnel.
     #[error(transparent)]
@@ -70,13 +70,13 @@ pub enum Error {
     #[error("all {count} addresses of gateway subnet {0} are in use; choose a larger one", count = .0.host_count())]
     GatewayFull(Ipv4Net),
     /// Sandboxes of an earlier daemon could not be read yet.
-    #[error("gateway addresses wait until sandboxes of an earlier daemon can be read ({0}); trying again")]
+    #[error("can't assign gateway addresses yet: failed to read which ones existing containers use ({0}); retrying")]
     UnreadSandboxes(String),
     /// The rules of another program's firewall can't be changed.
-    #[error("the firewall can't be changed: {0}")]
+    #[error("failed to update the firewall: {0}")]
     Firewall(String),
     /// An administrator's zone or policy of firewalld has the name of Skep's.
-    #[error("{} is not Skep's file, and needs another name", .0.display())]
+    #[error("rename the firewalld file {}: Skep needs that name for its own file", .0.display())]
     ForeignFile(PathBuf),
     /// The program of a firewall has failed.
     #[error("{command}: {reason}")]

@@ -17,10 +17,10 @@ const ARP_TIMEOUT: Duration = Duration::from_millis(100);
 #[derive(Debug, thiserror::Error)]
 pub enum FloatingError {
     /// No link fits.
-    #[error("no connected link is in its subnet")]
+    #[error("this node has no active network interface in the floating IP's subnet")]
     NoLink,
     /// Another machine has it.
-    #[error("the machine with the MAC address {0} answers for it")]
+    #[error("the IP address is already in use by the machine with MAC address {0}")]
     InUse(Mac),
     /// The kernel refuses a request.
     #[error(transparent)]

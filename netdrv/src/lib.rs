@@ -108,17 +108,17 @@ impl Config {
                 && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
         };
         if !word(&self.prefix, 4) {
-            return Err(Error::Config(format!("link prefix {:?} has not 1 to 4 letters or digits", self.prefix)));
+            return Err(Error::Config(format!("link prefix {:?} must have 1 to 4 letters or digits", self.prefix)));
         }
         if !word(&self.gateway_bridge, 15) {
             return Err(Error::Config(format!(
-                "bridge name {:?} has not 1 to 15 letters or digits",
+                "bridge name {:?} must have 1 to 15 letters or digits",
                 self.gateway_bridge
             )));
         }
         if self.ingress_subnet.prefix_len() > 30 {
             return Err(Error::Config(format!(
-                "ingress link range {} holds no two hosts; use a /30",
+                "the subnet {} for the ingress interface is too small for two addresses; use a /30",
                 self.ingress_subnet
             )));
         }

@@ -189,7 +189,7 @@ fn update(
             MeasuredMtu::Full => drop(held.remove(path)),
             MeasuredMtu::Smaller(size) => {
                 if held.insert(*path, *size) != Some(*size) {
-                    tracing::warn!(node = %address, size, "larger packets of containers don't reach this node: networks with it use this size");
+                    tracing::warn!(node = %address, size, "large packets to a node are lost; lowering the MTU");
                 }
             }
         }

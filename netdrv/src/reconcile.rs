@@ -180,7 +180,7 @@ impl Reconciler {
     pub(crate) async fn round(&mut self, desired: Arc<Desired>, resync: Resync) -> Outcome {
         if desired.swarm == self.desired.swarm && desired.generation < self.desired.generation {
             let (older, newer) = (desired.generation, self.desired.generation);
-            tracing::warn!(generation = older, current = newer, "older desired state refused");
+            tracing::warn!(generation = older, current = newer, "ignored an outdated network configuration");
         } else {
             self.desired = without_unusable(desired, self.tunnel.is_some());
         }

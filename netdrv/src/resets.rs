@@ -62,7 +62,7 @@ pub(crate) async fn watch(
         if !resets.is_empty() {
             drop(timeout(APPLY_TIMEOUT, status.wait_for(|status| status.applied >= current.generation)).await);
             for error in futures::future::join_all(resets).await.into_iter().filter_map(Result::err) {
-                tracing::warn!(%error, "the connections to the tasks of a lost node can't be reset");
+                tracing::warn!(%error, "failed to reset connections to tasks on an unreachable node");
             }
         }
         let next = schedule.next_after(now);

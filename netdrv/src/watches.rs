@@ -20,7 +20,11 @@ pub(crate) struct Watches {
 impl Watches {
     pub(crate) fn new() -> Self {
         let watcher = Watcher::new();
-        let watcher = watcher.inspect_err(|error| tracing::warn!(%error, "no notifications of the kernel")).ok();
+        let watcher = watcher
+            .inspect_err(
+                |error| tracing::warn!(%error, "can't subscribe to kernel network events; using periodic checks"),
+            )
+            .ok();
         Self { watcher, tokens: BTreeMap::new() }
     }
 
@@ -34,7 +38,12 @@ impl Watches {
             }
             // Without neighbour entries in the node's own namespace, because Skep doesn't manage them.
             let added = watcher.add(&netns.namespace, *namespace != NamespaceId::Host);
-            let added = added.inspect_err(|error| tracing::warn!(namespace = %namespace, %error, "left to the timer"));
+            let added = added.inspect_err(|error| {
+                tracing::warn!(
+                    namespace = %namespace, %error,
+                    "failed to watch a network namespace for changes; polling instead"
+                )
+            });
             self.tokens.insert(namespace.clone(), added.ok());
         }
     }

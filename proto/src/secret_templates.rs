@@ -7,7 +7,7 @@ use crate::v1::ContainerSpec;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The service does not have the secret or config.
-    #[error("the service has no {call} {argument:?}")]
+    #[error("the template uses {call} {argument:?}, which the service does not have")]
     Missing {
         /// `secret` or `config`.
         call: String,
@@ -15,7 +15,7 @@ pub enum Error {
         argument: String,
     },
     /// Its content can't be inserted.
-    #[error("{call} {argument:?} is not UTF-8 text")]
+    #[error("the template uses {call} {argument:?}, which is not UTF-8 text")]
     Binary {
         /// `secret` or `config`.
         call: String,

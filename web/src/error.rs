@@ -24,7 +24,7 @@ pub(crate) enum Error {
     Timeout,
     #[error("the managers did not respond in time; the change may have been made")]
     Uncertain,
-    #[error("there is no screen at this address")]
+    #[error("there is no page at this address")]
     NoScreen,
     #[error("this request is not valid")]
     Address(#[source] serde_urlencoded::de::Error),

@@ -117,7 +117,7 @@ impl Operations {
         }
         if own >= MAX_RUNNING || all.len() >= MAX_KEPT {
             return Err(Error::Refused(
-                "too many backups and commands are running; wait for one, or stop it".to_owned(),
+                "too many backups and commands are running; wait until one finishes, or stop one".to_owned(),
             ));
         }
         let id = format!("{:016x}", rand::random::<u64>());

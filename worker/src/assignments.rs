@@ -94,7 +94,7 @@ impl PartialChange {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// It is older than the current assignments.
-    #[error("assignment of generation {offered} is older than generation {held}, which this node holds")]
+    #[error("the manager sent outdated task assignments (revision {offered}; this node has revision {held})")]
     Older {
         /// Its generation.
         offered: u64,
@@ -102,24 +102,18 @@ pub enum Refused {
         held: u64,
     },
     /// Its messages have different generations.
-    #[error(
-        "the parts of an assignment have generations {0} and {1}; update the managers and this node to the same version"
-    )]
+    #[error("the task list mixes revisions {0} and {1}; update the managers and this node to the same version")]
     MixedGenerations(u64, u64),
     /// It exceeds the size limit.
     #[error(
-        "an assignment of more than {MAX_CHANGE_BYTES} bytes is refused; use fewer large secrets and configs on this node"
+        "the task list for this node exceeds {MAX_CHANGE_BYTES} bytes; use fewer large secrets and configs on this node"
     )]
     TooLarge,
     /// An item has no content.
-    #[error(
-        "the assignment of generation {0} has an item without content; update the managers and this node to the same version"
-    )]
+    #[error("the task list (revision {0}) has an empty item; update the managers and this node to the same version")]
     Empty(u64),
     /// A network's part can't be decoded.
-    #[error(
-        "a part of the assignment of generation {0} can't be decoded; update the managers and this node to the same version"
-    )]
+    #[error("the task list (revision {0}) can't be decoded; update the managers and this node to the same version")]
     Damaged(u64),
 }
 

@@ -44,7 +44,7 @@ impl std::fmt::Debug for Managers {
 impl Managers {
     /// A client for the manager with the current session.
     fn client(&self) -> Result<DispatcherClient<Channel>, Box<dyn std::error::Error + Send + Sync>> {
-        let address = self.connected.borrow().clone().ok_or("this node has no session with a manager; try again")?;
+        let address = self.connected.borrow().clone().ok_or("this node is not connected to a manager; try again")?;
         self.connector.channel(&address).map(DispatcherClient::new)
     }
 }
@@ -96,7 +96,7 @@ impl SwarmNetworks for Managers {
             if let Ok(Err(status)) = answer {
                 tracing::warn!(
                     error = status.message(),
-                    "a container's network attachment was not released; the managers will release it later"
+                    "failed to release a container's address on a swarm network; the managers will release it later"
                 );
             }
         })

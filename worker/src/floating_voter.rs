@@ -50,7 +50,9 @@ impl Voter {
         let mut promise = self.promise.lock();
         let mut next = promise.clone();
         let Some(is_granted) = next.vote(known, caller, request, Fence::now()) else {
-            return Err(Status::failed_precondition("the caller is no candidate in the newest list of voters"));
+            return Err(Status::failed_precondition(
+                "the calling node is not eligible for the floating IP in the current configuration",
+            ));
         };
         if next.node() != promise.node() {
             skep_common::file::replace(&self.file, next.node().as_bytes())?;

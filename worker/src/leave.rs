@@ -21,7 +21,10 @@ impl Worker {
         let mut manager = DispatcherClient::new(channel);
         let answer = tokio::time::timeout(within, Box::pin(manager.prepare_leave(Empty {}))).await;
         if !matches!(answer, Ok(Ok(_))) {
-            tracing::warn!("no manager has taken this node's tasks out of the balancers; their requests may fail");
+            tracing::warn!(
+                "failed to remove this node's tasks from load balancing before leaving the swarm; \
+                requests to them may fail"
+            );
         }
     }
 
@@ -50,7 +53,7 @@ impl Worker {
             let _ = std::fs::remove_file(file);
         }
         if tokio::time::timeout(within, cut_off).await.is_err() {
-            tracing::warn!("the node's tasks are still attached to the swarm's networks");
+            tracing::warn!("timed out while disconnecting this node's tasks from the swarm's networks");
         }
     }
 

@@ -28,7 +28,7 @@ pub async fn remove_leftovers(engine: &Engine) {
         }
         match engine.containers().remove_of_task(&id).await {
             Ok(()) => engine.containers().forget_volumes(&id, true).await,
-            Err(error) => tracing::warn!(task.id = task, %error, "the container can't be removed"),
+            Err(error) => tracing::warn!(task.id = task, %error, "failed to remove a container of the previous swarm"),
         }
     };
     futures::future::join_all(containers.into_iter().map(remove)).await;
@@ -38,7 +38,7 @@ pub async fn remove_leftovers(engine: &Engine) {
     let volumes = engine.volumes().clone();
     let thaw = move || volumes.frozen().iter().try_for_each(|name| volumes.thaw(name));
     if let Ok(Err(error)) = tokio::task::spawn_blocking(thaw).await {
-        tracing::warn!(%error, "a volume of the previous swarm stays frozen");
+        tracing::warn!(%error, "failed to unlock a volume that was being moved when this node left its previous swarm");
     }
 }
 

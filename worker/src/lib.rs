@@ -544,7 +544,10 @@ impl Worker {
             && assignments.generation > 0
             && let Err(error) = save_assignments(&path, &assignments)
         {
-            tracing::warn!(error = %error, file = %path.display(), "the assignments can't be stored for a restart of the daemon");
+            tracing::warn!(
+                error = %error, file = %path.display(),
+                "failed to save the task list; the daemon may need a manager after a restart"
+            );
         }
     }
 

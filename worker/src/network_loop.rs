@@ -58,7 +58,7 @@ pub(crate) async fn configure_network(
             tracing::error!(
                 problem,
                 generation = current.generation,
-                "the network configuration of an assignment is invalid"
+                "the managers sent an invalid network configuration"
             );
         }
         let new_ports = published.set(current.kinds().flat_map(network_config::ingress_ports).collect()).await;
@@ -127,6 +127,9 @@ async fn warn_about_displaced(new_ports: Vec<NodePort>) {
         return;
     }
     for problem in spawn_blocking(move || listeners::displaced(new_ports)).await.unwrap_or_default() {
-        tracing::warn!(problem, "a service publishes a port on which a program listens; the service gets the traffic");
+        tracing::warn!(
+            problem,
+            "a service publishes a port that another program on this node listens on; the service gets the traffic"
+        );
     }
 }

@@ -84,7 +84,7 @@ impl Worker {
     pub fn confirm_tasks(&self, caller: &NodeId) -> Result<BTreeMap<String, bool>, Status> {
         let assignments = self.assignments();
         if assignments.generation == 0 {
-            return Err(Status::unavailable("this node does not know its tasks yet"));
+            return Err(Status::unavailable("this node is still waiting for its task list from a manager"));
         }
         Ok(boot::to_confirm(&assignments, caller, |id| self.0.statuses.get(id)))
     }

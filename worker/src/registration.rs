@@ -53,7 +53,7 @@ where
         SessionAnswer::Open(session) => return Ok((first.to_owned(), session)),
         SessionAnswer::Redirect(target) => target,
     };
-    let mut error = Status::internal("the managers redirect this node again");
+    let mut error = Status::internal("this node can't register: the managers redirected it more than once");
     for address in [target, first.to_owned()] {
         match ask(address.clone(), false).await {
             Ok(SessionAnswer::Open(session)) => return Ok((address, session)),

@@ -42,7 +42,7 @@ impl ReportSender {
         // If this fails, the answers have the reason.
         let _ = requests.send(report).await;
         let answer =
-            answers.message().await?.ok_or_else(|| Status::unavailable("the manager takes no more heartbeats"))?;
+            answers.message().await?.ok_or_else(|| Status::unavailable("the manager closed the heartbeat stream"))?;
         self.stream = Some((requests, answers));
         Ok(answer)
     }

@@ -67,7 +67,7 @@ pub(crate) fn start(worker: Arc<WorkerState>, node_id: OwnedNodeId, monitor: Mon
                 own.shutdown_background();
             }
             Err(error) => {
-                tracing::warn!(%error, "the session has no runtime of its own; a disk that hangs may interrupt it");
+                tracing::warn!(%error, "can't start a separate runtime for heartbeats; a hanging disk may delay them");
                 worker.runtime.block_on(work);
             }
         }
@@ -155,8 +155,8 @@ async fn run_session(worker: &WorkerState, address: &str, pace: &mut Pace) -> Re
     let ended = tokio::select! {
         ended = receive_messages(worker, messages, &client) => ended,
         ended = send_reports(worker, ReportSender::new(client.clone()), &address, &registered.session_id, pace) => ended,
-        () = path_mtu_changed(worker, path_mtu) => Status::ok("the node's description has changed"),
-        () = connector.description_changed(&description) => Status::ok("the node's CA or the subnets of its machine have changed"),
+        () = path_mtu_changed(worker, path_mtu) => Status::ok("the MTU of this node's network path changed"),
+        () = connector.description_changed(&description) => Status::ok("this node's CA certificate or local subnets changed"),
     };
     update_known(worker, &ended);
     tracing::info!(why = ended.message(), "session ended");
@@ -195,7 +195,7 @@ async fn wait_for_answer<T>(
             answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("the manager did not answer within {within:?}"))))
         }
         () = gone => Err(Status::unavailable("the manager did not answer, and its host accepts no connection")),
-        () = hangs => Err(Status::unavailable("the manager did not answer, and grants no lease as a standby")),
+        () = hangs => Err(Status::unavailable("the manager did not respond, and volume replication to its node stopped responding too")),
     }
 }
 
@@ -249,7 +249,7 @@ async fn receive_messages(
     loop {
         let message = match messages.message().await {
             Ok(Some(message)) => message,
-            Ok(None) => return Status::unavailable("the manager closed the session"),
+            Ok(None) => return Status::unavailable("the manager closed the connection"),
             Err(status) => return status,
         };
         match message.kind {
@@ -331,7 +331,7 @@ async fn send_reports(
         let facts_pause = unsent_facts.answered(answer.facts_pending);
         if leaving {
             worker.link.leave_acknowledged.cancel();
-            return Status::ok("this node leaves the swarm");
+            return Status::ok("this node is leaving the swarm");
         }
         if more {
             continue;

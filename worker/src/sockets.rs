@@ -74,7 +74,7 @@ impl TaskSockets {
             {
                 Ok(server) => drop(self.open.insert(id, server)),
                 // The task fails, because the source of its mount is missing.
-                Err(error) => tracing::error!(task.id = %id, %error, "the task's socket of the API can't be created"),
+                Err(error) => tracing::error!(task.id = %id, %error, "the task's API socket can't be created"),
             }
         }
         for id in former.keys() {

@@ -22,7 +22,10 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) fn load_assignments(file: &Path) -> Assignments {
     let parse = |content: &[u8]| AssignmentChange::decode(content);
     let change = record::read(file, parse).unwrap_or_else(|error| {
-        tracing::warn!(%error, file = %file.display(), "the stored assignments are damaged; waiting for a manager");
+        tracing::warn!(
+            %error, file = %file.display(),
+            "the saved task list is damaged; waiting for a manager to send it again"
+        );
         None
     });
     let loaded = change.and_then(|change| Assignments::default().take(change).ok());
@@ -38,11 +41,17 @@ pub(crate) async fn save_changes(file: Arc<Mutex<Option<PathBuf>>>, mut assigned
             let file = file.lock();
             let Some(path) = file.as_deref() else { return };
             if let Err(error) = save_assignments(path, &current) {
-                tracing::warn!(error = %error, file = %path.display(), "the assignments can't be stored for a restart of the daemon");
+                tracing::warn!(
+                    error = %error, file = %path.display(),
+                    "failed to save the task list; the daemon may need a manager after a restart"
+                );
             }
         });
         if let Err(error) = written.await {
-            tracing::error!(error = %error, "the assignments can't be stored for a restart of the daemon");
+            tracing::error!(
+                error = %error,
+                "failed to save the task list; the daemon may need a manager after a restart"
+            );
         }
         tokio::time::sleep(SAVE_INTERVAL).await;
     }

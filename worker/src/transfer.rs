@@ -28,22 +28,22 @@ const MAX_ERROR_CHARS: usize = 500;
 pub(crate) enum Error {
     #[error("the connection to the source failed: {0}")]
     Connection(String),
-    #[error("the source refused: {0}")]
+    #[error("the source node refused the transfer: {0}")]
     Refused(String),
     /// The primary has no space for snapshots.
     #[error("{0}")]
     Paused(String),
-    #[error("the primary no longer has the last snapshot, so a resync is in progress")]
+    #[error("copying the whole volume again: the primary no longer has the last replicated snapshot")]
     NeedsResync,
     #[error("its daemon was restarted")]
     Restarted,
     #[error("{}", Hinted::new(format!("it has no volume {}", .0), "\"skep volume inspect\" lists the copies"))]
     NoCopy(String),
-    #[error("it has no space for the changes beside its old copy")]
+    #[error("the node has too little disk space for both the volume's old copy and the incoming changes")]
     Outgrown,
     #[error("{}", no_room(*.0, .1))]
     NoRoom(u64, skep_transfer::Error),
-    #[error("it can't get the image of a task: {0}")]
+    #[error("the image of a task can't be pulled: {0}")]
     Image(#[from] FetchError),
     #[error(transparent)]
     Transfer(#[from] skep_transfer::Error),
@@ -140,7 +140,7 @@ impl Drop for SendingPermit {
 }
 
 pub(crate) async fn next_piece(pieces: &mut Streaming<TreePiece>) -> Result<TreePiece, Error> {
-    pieces.message().await?.ok_or_else(|| Error::Connection("it has ended the call".to_owned()))
+    pieces.message().await?.ok_or_else(|| Error::Connection("the source node closed the stream early".to_owned()))
 }
 
 /// An error that a new connection does not fix.

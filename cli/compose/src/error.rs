@@ -61,7 +61,7 @@ pub enum Problem {
     #[error("not possible in a swarm: {0}")]
     Unsupported(&'static str),
     /// The key contradicts another setting, which the text names.
-    #[error("it contradicts {0}: remove one of them")]
+    #[error("this key conflicts with {0}: remove one of them")]
     Contradicts(&'static str),
     /// The project does not define a network, volume, secret or config.
     #[error("there is no {kind} {name:?}: define it below the key \"{kind}s\"")]
@@ -86,10 +86,13 @@ pub enum Problem {
         advice: String,
     },
     /// The data of a secret is in files that are stored as they are.
-    #[error("its value is in the files, where others could read it: remove it there, and enter it as a secret")]
+    #[error(
+        "the secret's value is in the stack files, where others could read it: remove it from them, and enter it \
+        as a secret"
+    )]
     ReadableSecret,
     /// Files or services refer to each other without an end.
-    #[error("the files or services include or extend each other in a circle")]
+    #[error("the files or services include or extend each other in a cycle")]
     Circle,
     /// The dependencies of these services have a cycle.
     #[error("these services wait for each other: {}", .0.join(", "))]
@@ -101,7 +104,10 @@ pub enum Problem {
     #[error("{}", Hinted::new(format!("{} does not exist", .0), "create it, or write the absolute path that it has on the nodes"))]
     MissingSource(String),
     /// The source of a bind mount does not travel with the stack, and no node can have its path.
-    #[error("{}", Hinted::new(format!("{} does not travel with the stack, and nodes have no paths of Windows", .0), "use a named volume, or an absolute path of the nodes; small files travel with :ro"))]
+    #[error("{}", Hinted::new(
+        format!("{} is a Windows path that is not uploaded with the stack, so nodes can't mount it", .0),
+        "use a named volume, or an absolute path on the nodes; small files are uploaded if mounted with :ro",
+    ))]
     WindowsSource(String),
     /// The project exceeds the limit for its expanded size, in MiB.
     #[error("the project expands to more than {0} MiB; look for files, aliases or variables that repeat each other")]

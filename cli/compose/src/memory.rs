@@ -69,7 +69,7 @@ impl MemoryFiles {
                 None => return Ok(path),
             }
         }
-        Err(io::Error::other("its links form a loop"))
+        Err(io::Error::other("too many levels of symbolic links"))
     }
 
     fn children(&self, directory: &Path) -> Vec<DirectoryEntry> {

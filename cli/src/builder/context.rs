@@ -34,7 +34,7 @@ impl Dockerfile {
     /// A Dockerfile in a build context that the node fetches. `file`: its path there.
     pub(super) fn remote(file: Option<&Path>) -> Result<Self> {
         let name = with_slashes(file.unwrap_or(Path::new("Dockerfile")));
-        ensure!(name != "-", "a build context with a URL has to contain its Dockerfile");
+        ensure!(name != "-", "can't read the Dockerfile from STDIN when the build context is a URL");
         Ok(Self { name, text: None })
     }
 }

@@ -211,7 +211,7 @@ struct StoredCredentials;
 
 /// The error for token requests: the node authenticates to registries itself.
 fn tokens_not_supported() -> Status {
-    Status::unimplemented("this client gives user names and passwords, not tokens")
+    Status::unimplemented("this client supports registry login by password only, not by token")
 }
 
 #[async_trait::async_trait]

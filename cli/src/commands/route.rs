@@ -147,7 +147,8 @@ async fn renew(client: &Client, host: &HostName) -> Result<()> {
         };
         let mut own = routes.iter().filter(|route| route.host == host.as_str());
         let found = own.find_map(|route| Some((route.certificate.as_ref()?, &route.problems)));
-        let (certificate, problems) = found.with_context(|| format!("no service has the name {host} any more"))?;
+        let (certificate, problems) =
+            found.with_context(|| format!("host {host} is no longer routed to any service"))?;
         if !certificate.ordering {
             ensure!(problems.is_empty(), problems.join("\n"));
             return line(format!(
@@ -156,7 +157,10 @@ async fn renew(client: &Client, host: &HostName) -> Result<()> {
             ));
         }
     }
-    bail!(Hinted::new(format!("the order for {host} is still in progress"), "\"skep route ls\" shows its result"))
+    bail!(Hinted::new(
+        format!("the certificate request for {host} is still in progress"),
+        "\"skep route ls\" shows its result"
+    ))
 }
 
 async fn settings(client: &Client, flags: SettingsFlags) -> Result<()> {

@@ -166,7 +166,7 @@ async fn wait_for(client: &Client, kind: ObjectKind, users: &[UsingService]) -> 
                 changed.push((name.as_str(), Changed { id: id.clone(), revision: Some(*revision) }));
             }
         } else {
-            let message = format!("the service was rolled back to an earlier content of the {kind}, and keeps it");
+            let message = format!("the service was rolled back, so it still uses an earlier version of the {kind}");
             let hint = format!("\"skep service update --{kind}-rm\" with \"--{kind}-add\" gives it the newest one");
             failed.push((name.as_str(), Hinted::new(message, hint).into()));
         }

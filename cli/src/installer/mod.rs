@@ -178,7 +178,7 @@ fn plan(facts: &MachineFacts, offer: &BinaryOffer) -> Result<Vec<SetupStep>, Hin
         let release = offer.release.map(|address| BinarySource::Release(address.to_owned()));
         let Some(source) = offer.named.clone().or(own).or(release) else {
             let (other, version) = (&facts.architecture, env!("CARGO_PKG_VERSION"));
-            let message = format!("the machine needs Skep for Linux on {other}, and this binary knows no release");
+            let message = format!("the machine needs the linux-{other} build of Skep, and no download URL is known");
             let hint = format!(
                 "give --release ADDRESS; or unpack skep-{version}-linux-{other}.tar.gz here, and name its binary: \
                  --binary skep-{version}-linux-{other}/bin/skep"
@@ -378,11 +378,11 @@ mod tests {
             (new.clone(), &released, installs(&BinarySource::Own)),
             (with(&installed), &linux, Ok(vec![SetupStep::Check, SetupStep::Start])),
             (with(&running), &offer(None, None, None), Ok(vec![])),
-            (with(&arm), &linux, Err("needs Skep for Linux on aarch64")),
+            (with(&arm), &linux, Err("needs the linux-aarch64 build")),
             (with(&arm), &released, installs(&release)),
             (with(&arm), &offer(Some(file.clone()), Some("x86_64"), Some("https://r")), installs(&file)),
             (new.clone(), &offer(None, None, Some("https://r")), installs(&release)),
-            (new.clone(), &offer(None, None, None), Err("needs Skep for Linux on x86_64")),
+            (new.clone(), &offer(None, None, None), Err("needs the linux-x86_64 build")),
             (with(&|facts| facts.has_systemd = false), &linux, Err("no systemd")),
         ] {
             let found = plan(&facts, offer).map_err(|error| error.to_string());

@@ -208,7 +208,7 @@ impl Ssh {
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
             Ok(sent.and(closed)?)
         });
-        copied.await.context("the binary has not arrived within 15 minutes")?
+        copied.await.context("uploading the Skep binary timed out after 15 minutes")?
     }
 
     /// The Engine API of the machine's daemon, through this connection.

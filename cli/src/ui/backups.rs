@@ -87,7 +87,7 @@ pub(crate) async fn follow<T>(action: &str, volume: &str, mut messages: Messages
         bar.set_position(progress.size);
         bar.set_message(human::count(progress.files, "file"));
     }
-    bail!("the node has ended the connection; `skep volume inspect {volume}` shows the result")
+    bail!("the node closed the connection; `skep volume inspect {volume}` shows the result")
 }
 
 /// Asks the managers how they would recover a volume, and prints that.

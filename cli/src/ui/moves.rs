@@ -52,7 +52,7 @@ async fn read(client: &Client, volume: &str, id: &str) -> Result<MoveStatus> {
     let status = persistently(|| client.volumes().get_move(volume)).await?;
     let is_conversion = !status.adopt && status.source == status.target;
     if status.id != id && !is_conversion {
-        bail!("another move of volume {volume} has followed this one, to node {}", status.target);
+        bail!("this move of volume {volume} was superseded by a move to node {}", status.target);
     }
     Ok(status)
 }
@@ -83,7 +83,7 @@ pub(crate) async fn await_volumes(client: &Client, started: &MoveStatus) -> Resu
     }
     match ended.stage {
         MoveStage::Cancelled => bail!("the move of {volumes} was cancelled; the data stays on node {source}"),
-        _ if ended.restore => bail!("the restore of {volumes} failed, and its content is unchanged: {}", ended.error),
+        _ if ended.restore => bail!("the restore of {volumes} failed, and no data was changed: {}", ended.error),
         _ if ended.recovery => bail!("the recovery of {volumes} failed: {}", ended.error),
         _ if ended.adopt => bail!("node {target} can't adopt {volumes}: {}", ended.error),
         _ => bail!("the move of {volumes} failed, and the services stay on node {source}: {}", ended.error),
@@ -116,7 +116,7 @@ async fn show_stages(read: &impl AsyncFn() -> Result<MoveStatus>) -> Result<Move
         }
         if status.overdue {
             let (volumes, first) = (named(&status.volumes), status.volumes.first().cloned().unwrap_or_default());
-            let why = status.error.lines().next().unwrap_or("it has not confirmed that it has the data");
+            let why = status.error.lines().next().unwrap_or("the node did not confirm that it received the data");
             let way_out = match status.recovery {
                 true => format!("if that node is lost, too: skep volume recover {first}"),
                 false => {
@@ -125,7 +125,7 @@ async fn show_stages(read: &impl AsyncFn() -> Result<MoveStatus>) -> Result<Move
             };
             bail!(Hinted::new(
                 format!("{volumes} can't be used on node {} yet: {why}", status.target),
-                format!("the move ends when that is repaired; {way_out}"),
+                format!("the move completes once that error is fixed; {way_out}"),
             ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -168,6 +168,6 @@ pub(crate) async fn wait_for_services(read: impl AsyncFn() -> Result<Vec<Service
 }
 
 fn describe(ServiceShortfall { service, running, wanted, reason, .. }: &ServiceShortfall) -> String {
-    let reason = if reason.is_empty() { "they do not become ready" } else { reason };
+    let reason = if reason.is_empty() { "the tasks are not becoming ready" } else { reason };
     format!("service {service} runs {running} of {wanted} tasks: {reason}")
 }

@@ -38,16 +38,16 @@ type Permits = (OwnedSemaphorePermit, SemaphorePermit<'static>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Overrun {
     /// The limit of CPU time.
-    #[error("the work exceeds its budget of {} s of CPU time; make the input smaller or simpler", .0.as_secs())]
+    #[error("the request exceeded its limit of {} s of CPU time; use a smaller or simpler input", .0.as_secs())]
     Time(Duration),
     /// The limit of memory, in bytes.
-    #[error("the work exceeds its budget of {} MiB of memory; make the input smaller or simpler", .0 >> 20)]
+    #[error("the request exceeded its limit of {} MiB of memory; use a smaller or simpler input", .0 >> 20)]
     Memory(usize),
     /// Other work has all turns, or the memory of the node.
-    #[error("too many requests of tokens are in progress; try again when they have ended")]
+    #[error("too many requests with API tokens are in progress; try again later")]
     Busy,
     /// Nobody waits for the result any more.
-    #[error("the work was cancelled")]
+    #[error("the request was cancelled")]
     Cancelled,
 }
 

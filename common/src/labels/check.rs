@@ -50,8 +50,8 @@ pub enum Error {
     Internal(&'static str),
     /// The plan for backups has [`BACKUP_SUSPENDED`](super::BACKUP_SUSPENDED).
     #[error(
-        "its schedule was set on another node, and no manager has confirmed it; check it with `skep volume inspect`, \
-         and set it again with a repository and --schedule"
+        "the backup schedule is paused because it was set on another node, not through a manager; check it with \
+         `skep volume inspect`, and set it again with a repository and --schedule"
     )]
     Suspended,
     /// The value is not valid.
@@ -201,8 +201,8 @@ mod tests {
             (Service, &[("skep.zzzzzz", "1")], "skep.zzzzzz\nHint: names that begin"),
             (Network, &[("skep.pids", "1")], "skep.pids\nHint: names that begin"),
             (Service, &[("skep.schedule", "0 3 * *")], "skep.schedule=0 3 * *: "),
-            (Service, &[("skep.schedule", "0 25 * * *")], "An example for each night"),
-            (Service, &[("skep.schedule", "0 0 30 2 *")], "there is no such day"),
+            (Service, &[("skep.schedule", "0 25 * * *")], "every day at 03:00"),
+            (Service, &[("skep.schedule", "0 0 30 2 *")], "matches no date"),
             (Service, &[NIGHTLY, ("skep.schedule.time-zone", "Berlin")], "use a name such as Europe/Berlin"),
             (Service, &[NIGHTLY, ("skep.schedule.overlap", "queue")], "use skip, allow or replace"),
             (Service, &[NIGHTLY, ("skep.schedule.missed", "all")], "use run or skip"),

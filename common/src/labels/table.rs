@@ -342,9 +342,10 @@ table! {
     /// Marks an old version of a secret or config that running tasks or a rollback still need. The value is the name of
     /// the secret or config. The old version itself is listed under its ID. You can't set this label.
     VERSION_OF: Option<String> = "skep.version-of", on [Secret, Config], unset "not set", example "shop_db_password";
-    /// Pauses the backup schedule of a volume. Skep sets this label when a volume moves to another node, and its
-    /// schedule was set on a worker instead of through a manager. This keeps one node from choosing commands that
-    /// another node runs. Check the schedule with `skep volume inspect`, then set it again with `skep backup enable`.
+    /// Scheduled backups of this volume are paused. To resume them, review the `skep.backup.*` labels with
+    /// `skep volume inspect`, then run `skep backup enable` again. Skep pauses the backups when a volume moves to
+    /// another node, if they were configured directly on a worker. Backup settings can include commands, so a
+    /// compromised worker could otherwise run its own commands on the new node.
     BACKUP_SUSPENDED: bool = "skep.backup.suspended", on [Volume], default false, example "true";
     /// The number of replicas that the service had in Docker Swarm. `skep migrate` sets this label on services that it
     /// has not started yet.

@@ -21,10 +21,10 @@ pub enum Invalid {
     #[error("{0:?} is not a duration; write one like 90s or 5m")]
     Duration(String),
     /// The text is no cron expression, for this reason.
-    #[error("{0} An example for each night at three: 0 3 * * *")]
+    #[error("{0} For example, every day at 03:00 is: 0 3 * * *")]
     Cron(String),
     /// A cron expression matches no date.
-    #[error("there is no such day")]
+    #[error("the schedule matches no date: check the day and month")]
     NoSuchDay,
     /// A time zone is unknown.
     #[error("there is no such time zone: use a name such as Europe/Berlin")]

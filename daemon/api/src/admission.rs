@@ -89,7 +89,7 @@ pub(crate) async fn image(
     {
         let why = error.message.lines().next().unwrap_or_default();
         return Err(Denial::Forbidden(Hinted::new(
-            format!("image {name} needs the confirmation of its registry: {why}"),
+            format!("access to image {name} can't be verified with its registry: {why}"),
             "log in, and use --with-registry-auth",
         ))
         .into());

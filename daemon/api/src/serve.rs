@@ -102,7 +102,7 @@ impl Api {
         }
         let body = axum::body::to_bytes(body, usize::MAX).await.map_err(ApiError::internal)?;
         let refusal: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-        Err(ApiError::new(head.status, refusal["message"].as_str().unwrap_or("the node has refused the request")))
+        Err(ApiError::new(head.status, refusal["message"].as_str().unwrap_or("the node refused the request")))
     }
 
     /// Answers `GET /history` for the daemon itself.

@@ -75,7 +75,7 @@ impl Meter {
                 let stored = spawn_blocking(move || file.add(middle, &frame)).await;
                 let error = stored.map_err(std::io::Error::other).flatten().err();
                 if let Some(error) = error.as_ref().filter(|_| !has_failed) {
-                    tracing::warn!(path = %self.file.path().display(), %error, "the history has a gap; trying again");
+                    tracing::warn!(path = %self.file.path().display(), %error, "failed to store metrics; retrying");
                 }
                 has_failed = error.is_some();
             }

@@ -117,7 +117,7 @@ impl Origins {
     /// The warning for an address that the machine has lost.
     pub(crate) fn warning(&self, current: &Addresses, interfaces: &[Interface]) -> Option<String> {
         let lost = self.local(current).find(|address| !has(interfaces, *address))?;
-        let problem = format!("this machine has lost its address {lost}, and the interface has no single new one");
+        let problem = format!("this machine lost its IP address {lost}, and the interface now has none or several");
         Some(
             Hinted::new(problem, "set advertise-addr or data-path-addr in skep.toml, and restart the daemon")
                 .to_string(),
@@ -183,7 +183,7 @@ mod tests {
         let after = machine("eth0=10.0.0.2");
         let moved = origins.follow(&first, &after);
         assert_eq!(moved, choose("10.0.0.2:99", "", "10.1.0.1", None, &[])?);
-        assert!(origins.warning(&moved, &after).is_some_and(|text| text.contains("lost its address 10.1.0.1")));
+        assert!(origins.warning(&moved, &after).is_some_and(|text| text.contains("lost its IP address 10.1.0.1")));
         Ok(())
     }
 

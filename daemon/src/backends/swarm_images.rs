@@ -66,7 +66,7 @@ pub(crate) async fn change_names(node: &Node, mut changes: Vec<ImageNameChange>)
     if is_essential {
         stored.await?;
     } else if !matches!(tokio::time::timeout(OPTIONAL_CHANGE_TIMEOUT, stored).await, Ok(Ok(_))) {
-        tracing::warn!("the managers have not stored what has happened to the names of an image");
+        tracing::warn!("the managers did not record a change to the tags of an image");
     }
     Ok(())
 }

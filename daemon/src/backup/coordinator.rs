@@ -64,7 +64,9 @@ impl Coordinator {
             keep: given.keep.unwrap_or(old.keep),
         };
         if settings.target.is_empty() || settings.secret.is_empty() {
-            return Err(ApiError::bad_request("the first backup needs a repository and a secret"));
+            return Err(ApiError::bad_request(
+                "the first swarm backup needs a repository and a secret with the repository's password",
+            ));
         }
         self.node.backups().prepare_swarm(&swarm_target(state, &settings)?, swarm_id(state)).await?;
         Ok(settings)

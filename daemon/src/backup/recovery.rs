@@ -34,7 +34,9 @@ impl Coordinator {
         let to = to.map_err(|error| ApiError::not_found(format!("node {} is {error}", request.node)))?;
         let (lost, to) = match request.restore {
             false => (LostVolumes::of(&state, id).map_err(ApiError::conflict)?, to),
-            true if request.snapshots.is_empty() => return Err(ApiError::bad_request("a restore needs a snapshot")),
+            true if request.snapshots.is_empty() => {
+                return Err(ApiError::bad_request("no snapshot to restore was specified"));
+            }
             true => {
                 let (restored, node) = LostVolumes::to_restore(&state, id).map_err(ApiError::conflict)?;
                 (restored, Some(node))

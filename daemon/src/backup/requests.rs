@@ -141,8 +141,11 @@ async fn withhold_password(
     let Some(Ok(given)) = given else { return Ok(()) };
     if given.exists().await {
         if purpose == RepositoryUse::Backup {
-            let message = format!("{} has the backups of a swarm", request.target);
-            return Err(ApiError::conflict(Hinted::new(message, "name another place, or none")));
+            let message = format!("{} already contains the backups of a swarm", request.target);
+            return Err(ApiError::conflict(Hinted::new(
+                message,
+                "choose another repository, or leave out --repository",
+            )));
         }
         redirect(request, id, of_swarm(&given, id).await?);
         return Ok(());

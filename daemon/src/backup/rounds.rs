@@ -47,11 +47,11 @@ impl Coordinator {
             Ok(Ok(run)) => (started_ns, run),
             Ok(Err(error)) if error.message.is_empty() => failed(error.status.to_string()),
             Ok(Err(error)) => failed(error.message),
-            Err(_) => failed(format!("it has not ended within {} hours", TIMEOUT.as_secs() / 3600)),
+            Err(_) => failed(format!("the backup timed out after {} hours", TIMEOUT.as_secs() / 3600)),
         };
         match error.is_empty() {
             true => tracing::info!(volume, round, "a part of the swarm is backed up"),
-            false => tracing::error!(volume, round, error, "the backup of a part of the swarm has failed"),
+            false => tracing::error!(volume, round, error, "part of the swarm backup failed"),
         }
         let ended_ns = unix_ns(SystemTime::now());
         let result = BackupResult { round, ended_ns, error, good_ns, snapshot, is_interim, version: None };
@@ -99,7 +99,7 @@ impl Coordinator {
     async fn copy_image(&self, image: &str) -> bool {
         let Some(worker) = self.node.member().map(|member| member.worker().clone()) else { return false };
         let copied = worker.copy_image(image).await;
-        copied.inspect_err(|error| tracing::warn!(image, %error, "no node provides the image for the backup")).is_ok()
+        copied.inspect_err(|error| tracing::warn!(image, %error, "failed to fetch an image for the backup")).is_ok()
     }
 
     async fn back_up_volume(
@@ -113,7 +113,8 @@ impl Coordinator {
         let answer = loop {
             let state = self.state().await?;
             let current = state.volume(volume.id()).filter(|volume| !volumes::is_unavailable(&state, volume));
-            let current = current.ok_or_else(|| ApiError::unavailable("it was missing, or its node was down"))?;
+            let current =
+                current.ok_or_else(|| ApiError::unavailable("the volume was missing, or its node was down"))?;
             let request = json!(BackupRequest { is_idle: swarm_backups::is_idle(&state, &current), ..request.clone() });
             match self.api.post(&current.node_id, &format!("/volumes/{}/backup", volume.name()), &request).await {
                 // Another backup of the volume runs.

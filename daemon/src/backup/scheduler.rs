@@ -72,7 +72,7 @@ impl Coordinator {
             }
         };
         if let Err(error) = stored {
-            tracing::warn!(%error, "the progress of the swarm's backups was not stored, so the step is repeated");
+            tracing::warn!(%error, "failed to store the progress of the swarm backup; repeating the last step");
             sleep(COOLDOWN).await;
         }
     }

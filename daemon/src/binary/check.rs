@@ -14,7 +14,7 @@ pub(super) fn compatible(new: &BinaryVersion, running: &BinaryVersion, cluster: 
         )));
     }
     match skep_plan::cluster::wire_version::refusal(cluster, new.wire_version) {
-        Some(reason) => Err(ApiError::bad_request(format!("nothing was changed: {reason}"))),
+        Some(reason) => Err(ApiError::bad_request(format!("the binary was not replaced: {reason}"))),
         None => Ok(()),
     }
 }

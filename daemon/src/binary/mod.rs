@@ -108,7 +108,7 @@ impl BinaryFile {
         check::compatible(&new, &version(), cluster)?;
         // No await from here on: if the client goes away, a replaced binary must still start.
         tokio::task::block_in_place(|| swap(&self.path, &candidate.0, &digest))
-            .map_err(|error| ApiError::internal(format!("{} can't be replaced: {error}", self.path.display())))?;
+            .map_err(|error| ApiError::internal(format!("failed to replace {}: {error}", self.path.display())))?;
         self.replaced.notify_one();
         tracing::info!(path = %self.path.display(), version = %new, "the binary was replaced; the daemon restarts");
         Ok(())
@@ -157,7 +157,7 @@ pub(crate) fn start_again(path: &Path) -> anyhow::Error {
     let mut arguments = std::env::args_os();
     let mut command = std::process::Command::new(path);
     command.arg0(arguments.next().unwrap_or_else(|| "skep".into())).args(arguments);
-    anyhow::Error::new(command.exec()).context(format!("the new binary {} can't be started", path.display()))
+    anyhow::Error::new(command.exec()).context(format!("failed to start the new binary {}", path.display()))
 }
 
 /// `skep` becomes `skep.new`.
@@ -169,7 +169,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 /// Writes the upload to a file. Fails if it has another digest.
 async fn receive(path: &Path, digest: &Digest, mut upload: Upload) -> Result<(), ApiError> {
-    let failed = |error: io::Error| ApiError::internal(format!("{} can't be written: {error}", path.display()));
+    let failed = |error: io::Error| ApiError::internal(format!("failed to write {}: {error}", path.display()));
     let mut file = File::create(path).map_err(failed)?;
     let (mut hash, mut bytes) = (Context::new(&SHA256), 0);
     let stalled =
@@ -185,7 +185,7 @@ async fn receive(path: &Path, digest: &Digest, mut upload: Upload) -> Result<(),
         tokio::task::block_in_place(|| file.write_all(&part)).map_err(failed)?;
     }
     if finish(hash) != digest.as_str() {
-        return Err(ApiError::bad_request("the binary has changed on its way to this node; try again"));
+        return Err(ApiError::bad_request("the binary was corrupted during the upload; try again"));
     }
     file.set_permissions(Permissions::from_mode(0o755)).map_err(failed)?;
     spawn_blocking(move || file.sync_all()).await?.map_err(file_failure)
@@ -250,7 +250,7 @@ fn finish(hash: Context) -> String {
 }
 
 fn file_failure(error: io::Error) -> ApiError {
-    ApiError::internal(format!("the binary can't be read or written: {error}"))
+    ApiError::internal(format!("failed to read or write the skep binary: {error}"))
 }
 
 #[cfg(test)]

@@ -252,7 +252,7 @@ impl Config {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file can't be read.
-    #[error("settings file {path} can't be read")]
+    #[error("failed to read settings file {path}")]
     Read {
         /// The file.
         path: PathBuf,

@@ -32,7 +32,7 @@ pub(crate) enum Error {
     )]
     Damaged { path: PathBuf },
     /// The file can't be read or written.
-    #[error("{path} can't be used")]
+    #[error("failed to read or write {path}")]
     Io {
         path: PathBuf,
         #[source]

@@ -27,7 +27,7 @@ pub(crate) enum Error {
     ))]
     Taken(PathBuf),
     /// The directory can't be used.
-    #[error("{path} can't be used")]
+    #[error("failed to create or lock {path}")]
     Io {
         path: PathBuf,
         #[source]

@@ -62,13 +62,13 @@ impl Seal {
         }
         let secret = self.key().and_then(|key| decrypt(&key, &stored));
         secret.ok_or_else(|| {
-            io::Error::other("the content is encrypted: unlock this manager with \"docker swarm unlock\"")
+            io::Error::other("this manager's data is encrypted: unlock this manager with \"docker swarm unlock\"")
         })
     }
 }
 
 fn encrypt(key: &Key, secret: &[u8]) -> io::Result<Vec<u8>> {
-    let failed = |_| io::Error::other("the secret can't be encrypted");
+    let failed = |_| io::Error::other("failed to encrypt secret data");
     let nonce: [u8; NONCE_LEN] = rand::random();
     let mut sealed = secret.to_vec();
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).map_err(failed)?);
@@ -126,7 +126,10 @@ pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
 /// Leaves the node's key for the next daemon. Refuses a directory that is not in memory: the key must not be on a disk.
 pub(crate) fn hand_over(run_dir: &Path, node_key: &Key) -> io::Result<()> {
     if rustix::fs::statfs(run_dir)?.f_type != TMPFS {
-        return Err(io::Error::other(format!("{} is not on a tmpfs", run_dir.display())));
+        return Err(io::Error::other(format!(
+            "can't pass the manager's key to the next daemon: {} is not on a tmpfs",
+            run_dir.display()
+        )));
     }
     std::fs::File::options().write(true).create_new(true).mode(0o600).open(run_dir.join(HANDOVER))?.write_all(node_key)
 }

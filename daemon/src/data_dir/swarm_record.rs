@@ -90,7 +90,7 @@ pub(crate) fn load(data_dir: &Path) -> io::Result<Option<SwarmRecord>> {
     let found = record::read_either(&path, &copy_path(data_dir), record::json)?;
     Ok(found.map(|found| {
         if let Some(error) = found.damage {
-            tracing::warn!(file = %path.display(), %error, "swarm.json is damaged; its copy is used");
+            tracing::warn!(file = %path.display(), %error, "swarm.json is damaged; using the backup copy of the file");
         }
         found.value
     }))

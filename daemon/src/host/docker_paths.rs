@@ -27,7 +27,9 @@ impl DockerPaths {
             match link(&path, &target) {
                 Ok(true) => created.push(path),
                 Ok(false) => {}
-                Err(error) => tracing::warn!(path = %path.display(), %error, "a path of Docker can't be offered"),
+                Err(error) => {
+                    tracing::warn!(path = %path.display(), %error, "failed to symlink a Docker path")
+                }
             }
         }
         Self(created)

@@ -96,7 +96,7 @@ pub(crate) async fn accept(
             Ok(accepted) => accepted,
             Err(error) => {
                 // Usually too many open files. The pause avoids a busy loop.
-                tracing::warn!(error = %error, "a connection can't be accepted");
+                tracing::warn!(error = %error, "failed to accept a connection");
                 sleep(Duration::from_millis(50)).await;
                 continue;
             }

@@ -34,13 +34,13 @@ pub enum Error {
     #[error(transparent)]
     Root(#[from] root::Error),
     /// The parts do not belong together.
-    #[error("this identity can't be used: {reason}")]
+    #[error("the node certificate can't be used: {reason}")]
     Mismatch {
         /// Which parts.
         reason: &'static str,
     },
     /// The TLS library refuses the certificate or key.
-    #[error("this identity can't be used for TLS: {0}")]
+    #[error("the node certificate can't be used for TLS: {0}")]
     Tls(String),
     /// The certificate has expired.
     #[error(

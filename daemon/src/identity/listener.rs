@@ -43,7 +43,7 @@ impl Listener {
         match self.tunnel.listen(address.port()).await {
             Ok(listener) => self.in_tunnel = listener,
             Err(error) => {
-                tracing::warn!(port = address.port(), %error, "other nodes can't call this one through the tunnel")
+                tracing::warn!(port = address.port(), %error, "failed to listen in the tunnel, so other nodes can't reach this node through it")
             }
         }
     }

@@ -34,7 +34,7 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
 
 #[derive(Debug, thiserror::Error)]
 enum RenewalFailure {
-    #[error("this node knows the address of no manager")]
+    #[error("this node knows no manager address")]
     NoManagerKnown,
     #[error("manager {address} did not renew the certificate: {reason}")]
     Refused { address: String, reason: String },
@@ -159,7 +159,7 @@ async fn self_sign(
 async fn replace_identity(holder: &Holder, identity: Identity) -> Result<std::sync::Arc<Identity>, RenewalFailure> {
     let blocking = holder.clone();
     let replaced = tokio::task::spawn_blocking(move || blocking.replace(identity)).await;
-    replaced.unwrap_or(Err(Error::Mismatch { reason: "writing it to disk was interrupted" }))?;
+    replaced.unwrap_or(Err(Error::Mismatch { reason: "writing the certificate to disk was interrupted" }))?;
     Ok(holder.current())
 }
 

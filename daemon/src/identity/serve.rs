@@ -124,7 +124,7 @@ pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Erro
         if let Some((_, served)) = second
             && let Ok(Err(error)) = served.await
         {
-            tracing::error!(error = skep_common::error_chain(&error), "the server for many workers failed");
+            tracing::error!(error = skep_common::error_chain(&error), "the gRPC server for worker connections failed");
         }
     });
     let server = server(for_main);

@@ -245,7 +245,10 @@ impl ServerCertVerifier for Accepted {
                 if found.node_id == expected && found.cluster_id == *cluster_id {
                     return Ok(ServerCertVerified::assertion());
                 }
-                Err(rustls::Error::General(format!("node {} answers instead of node {expected}", found.node_id)))
+                Err(rustls::Error::General(format!(
+                    "expected node {expected} at this address, but reached node {}",
+                    found.node_id
+                )))
             }
             Self::Any => Ok(ServerCertVerified::assertion()),
         }

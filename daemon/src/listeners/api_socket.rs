@@ -77,7 +77,7 @@ impl KeptSockets {
 fn bind(path: &Path) -> Result<UnixListener> {
     let shown = path.display();
     if let Some(dir) = path.parent() {
-        std::fs::create_dir_all(dir).with_context(|| format!("{} can't be created", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     }
     if std::os::unix::net::UnixStream::connect(path).is_ok() {
         anyhow::bail!(Hinted::new(format!("another process serves {shown}"), "give this daemon another --host"));

@@ -41,7 +41,7 @@ impl Member {
                 && let Some(error @ (raft::Error::LogReverted { .. } | raft::Error::Storage { .. })) =
                     manager.raft().failure()
             {
-                tracing::error!(error = %error, "this manager stops and starts again");
+                tracing::error!(error = %error, "restarting this manager after a Raft log error");
                 must_restart = true;
             }
             if must_restart {
@@ -53,7 +53,7 @@ impl Member {
                         tracing::warn!(error, "this manager could not start again");
                         self.set_group_error(|_| Some(format!("this manager could not start again: {error}")));
                     }
-                    Err(error) => tracing::error!(error = %error, "the task that starts the manager again panicked"),
+                    Err(error) => tracing::error!(error = %error, "the restart of this manager panicked"),
                 }
                 continue;
             }
@@ -153,7 +153,7 @@ pub(super) async fn resume(
     if is_damaged && !knows_other_managers(&membership) {
         return Err(error);
     }
-    tracing::error!(error = %cause, "the Raft log is lost; this manager joins the group again");
+    tracing::error!(error = %cause, "this manager's Raft log is lost; rejoining the other managers to get the state");
     let membership = with_new_raft_id(&config.data_dir, membership)?;
     if is_damaged {
         set_log_aside(&config.data_dir)?;
@@ -198,7 +198,7 @@ fn require_other_managers(data_dir: &Path, membership: &SwarmRecord) -> Result<(
 fn with_new_raft_id(data_dir: &Path, membership: SwarmRecord) -> Result<SwarmRecord> {
     require_other_managers(data_dir, &membership)?;
     let next = SwarmRecord { raft_id: swarm_record::new_raft_id(), ..membership };
-    swarm_record::save(data_dir, &next).context("swarm.json can't be written")?;
+    swarm_record::save(data_dir, &next).context("failed to write swarm.json")?;
     Ok(next)
 }
 

@@ -20,11 +20,11 @@ impl Member {
     pub(crate) fn follow_successor(&self) -> Result<(), ApiError> {
         let Some(manager) = self.manager().filter(|manager| manager.control().successor().is_some()) else {
             return Err(ApiError::conflict(Hinted::new(
-                "this node is not a manager of a swarm that another one has replaced",
+                "this node is not a manager, or knows of no swarm that replaces its own",
                 "check that the other swarm's leader reaches port 7946/tcp of this node, and try again in a minute",
             )));
         };
-        tracing::warn!("the user has chosen the swarm that replaces this one; this manager stops");
+        tracing::warn!("stopping this manager on request, so that the node joins the replacement swarm as a worker");
         manager.raft().abandon_group();
         self.announced.leader.send_modify(|_| {});
         Ok(())

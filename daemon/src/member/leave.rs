@@ -47,7 +47,10 @@ impl Member {
                 None => Some("the other managers did not answer".to_owned()),
             };
             if let Some(error) = error {
-                tracing::warn!(error, "this manager is still in the Raft group; remove it there with `node rm`");
+                tracing::warn!(
+                    error,
+                    "this node left, but is still listed as a manager; run `node rm` on another manager"
+                );
             }
         }
         self.stop_manager().await;
@@ -56,7 +59,7 @@ impl Member {
         remove_dir(data.join(DAMAGED_LOG))?;
         remove_dir(data.join("identity"))?;
         swarm_record::forget_keys(data);
-        swarm_record::forget(data).context("swarm.json can't be removed")?;
+        swarm_record::forget(data).context("failed to remove swarm.json")?;
         Ok(warning)
     }
 
@@ -102,5 +105,5 @@ pub(super) fn remove_dir(dir: PathBuf) -> Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| skep_common::file::sync_parent(&dir)),
     }
-    .with_context(|| format!("{} can't be removed", dir.display()))
+    .with_context(|| format!("failed to remove {}", dir.display()))
 }

@@ -140,7 +140,7 @@ pub(super) async fn start_manager(
         // `admission_loop` completes the join. Without this manager, the others might have no quorum.
         tracing::warn!(
             error = format!("{error:#}"),
-            "this manager is in the Raft group already; it continues its join"
+            "the join did not finish, but this manager is already in the Raft group; retrying"
         );
         return Ok(running);
     }
@@ -156,7 +156,7 @@ async fn withdraw(manager: &Manager, managers: &[String], error: anyhow::Error) 
     match tokio::time::timeout(WITHDRAW_TIMEOUT, manager.withdraw(managers)).await {
         Ok(Ok(())) => error.context(Withdrawn),
         Ok(Err(failure)) => {
-            tracing::warn!(error = %failure, "the failed join could not be undone");
+            tracing::warn!(error = %failure, "failed to undo a failed join; the swarm may still list this node");
             error
         }
         Err(_) => error,

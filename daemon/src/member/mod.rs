@@ -230,7 +230,7 @@ impl Member {
         loop {
             let known = managers.borrow_and_update().clone();
             if let Err(error) = self.update_record(|membership| membership.managers = known) {
-                tracing::warn!(error = format!("{error:#}"), "the addresses of the managers can't be stored");
+                tracing::warn!(error = format!("{error:#}"), "failed to store the managers' addresses");
             }
             if managers.changed().await.is_err() {
                 return;
@@ -260,7 +260,7 @@ impl Member {
         change(&mut next);
         if next != *current {
             // Under the lock, so that the last change is also the last write.
-            swarm_record::save(&self.config.data_dir, &next).context("swarm.json can't be written")?;
+            swarm_record::save(&self.config.data_dir, &next).context("failed to write swarm.json")?;
             current.clone_from(&next);
         }
         Ok(next)

@@ -63,7 +63,7 @@ impl Member {
         let mut assigned = self.worker.assignments_changed();
         let tested = async { assigned.wait_for(|assigned| assigned.node().is_some_and(is_tested)).await.is_ok() };
         let waited = self.stop.run_until_cancelled(timeout(TEST_TIMEOUT, tested)).await.context(STOPPED)?;
-        waited.context("the leader did not test within 30 s whether it reaches this node; is there a quorum?")?;
+        waited.context("timed out after 30 s waiting for the leader's NAT check of this node; is there a quorum?")?;
         let tunnel_address = self.worker.assignments().node().and_then(address_behind_nat);
         self.update_record(|membership| membership.tunnel_address = tunnel_address)
     }

@@ -55,7 +55,9 @@ pub(crate) async fn after_switch(worker: &Worker, driver: &Driver, is_encrypted:
     let has_switched =
         |assigned: &Assignments| assigned.node().is_some_and(|node| node.tunnel.is_some() == is_encrypted);
     if !wait_for(worker, DEADLINE, has_switched).await {
-        return Some("this node has not switched yet, so the paths were not tested. Run: skep node paths".to_owned());
+        return Some(
+            "connectivity was not tested: this node is still on the old data path. Run: skep node paths".to_owned(),
+        );
     }
     let (assignments, mut status) = (worker.assignments(), driver.status());
     // A failure shows in the test of the paths.

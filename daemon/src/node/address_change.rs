@@ -42,7 +42,7 @@ impl Node {
             if next.addresses != record.addresses {
                 self.restart_member(&member).await;
             } else if let Err(error) = member.record_origins(next.origins) {
-                tracing::warn!(error = format!("{error:#}"), "the interfaces of this node's addresses can't be stored");
+                tracing::warn!(error = format!("{error:#}"), "failed to store which network interfaces this node uses");
             }
         }
     }
@@ -64,13 +64,13 @@ impl Node {
     pub(super) fn store_current_addresses(&self, record: SwarmRecord) -> SwarmRecord {
         let next = self.with_current_addresses(&record);
         if next.addresses != record.addresses {
-            tracing::warn!(old = ?record.addresses, new = ?next.addresses, "this node has another address");
+            tracing::warn!(old = ?record.addresses, new = ?next.addresses, "the address of this node changed");
         }
         // The next start finds the same addresses, so a full disk need not stop the member.
         if next != record
             && let Err(error) = swarm_record::save(&self.config.data_dir, &next)
         {
-            tracing::warn!(%error, "the addresses of this node can't be stored");
+            tracing::warn!(%error, "failed to store this node's addresses");
         }
         next
     }
@@ -83,7 +83,9 @@ impl Node {
             addresses::AddressSettings { advertise: swarm.advertise.clone(), data_path: swarm.data_path.clone() };
         match next.origins.apply_settings(&record.addresses, &settings, &interfaces) {
             Ok(addresses) => next.addresses = addresses,
-            Err(error) => tracing::warn!(%error, "a changed setting can't be used, so this node keeps its address"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to apply the new address settings; this node keeps its address")
+            }
         }
         next.addresses = next.origins.follow(&next.addresses, &interfaces);
         let old = record.addresses.advertise.to_string();

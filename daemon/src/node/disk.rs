@@ -46,7 +46,7 @@ pub(super) fn engine_id(data_dir: &Path) -> Result<String> {
         _ => {
             let id = skep_proto::id::new();
             skep_common::file::replace_durably(&path, id.as_bytes())
-                .with_context(|| format!("{} can't be written", path.display()))?;
+                .with_context(|| format!("failed to write {}", path.display()))?;
             Ok(id)
         }
     }

@@ -53,7 +53,7 @@ impl Node {
         let (engine, router) = (self.engine.clone(), self.config.router_places());
         let stop = async move |released: CancellationToken| {
             if let Err(error) = skep_router::stop(&router).await {
-                tracing::warn!(%error, "the router of the previous swarm can't be stopped");
+                tracing::warn!(%error, "failed to stop the router of the previous swarm");
             }
             released.run_until_cancelled(skep_worker::remove_leftovers(&engine)).await;
         };

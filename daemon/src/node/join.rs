@@ -109,7 +109,7 @@ impl Node {
             Ok(None) => return,
             Err(error) => {
                 let file = path.display();
-                return tracing::error!(%file, %error, "the pending join is lost; use \"swarm join\" again");
+                return tracing::error!(%file, %error, "failed to read the pending swarm join; use \"swarm join\" again");
             }
         };
         tracing::info!(managers = plan.remotes.join(", "), "this node still waits for a manager to join its swarm");
@@ -131,7 +131,7 @@ impl Node {
 
     fn forget_join(&self) {
         if let Err(error) = skep_common::file::remove_durably(&self.join_path()) {
-            tracing::warn!(%error, "the record of a join can't be removed");
+            tracing::warn!(%error, "failed to remove the file of the pending swarm join");
         }
     }
 
@@ -182,7 +182,7 @@ impl Node {
             member::listen(plan.addresses.listen).await.map_err(|error| JoinFailure::Final(internal(error)))?;
         let requested = Box::pin(self.request_identity(plan));
         let identity = cancel.run_until_cancelled(requested).await;
-        let stopped = || JoinFailure::Final(ApiError::unavailable("the join was given up"));
+        let stopped = || JoinFailure::Final(ApiError::unavailable("the attempt to join the swarm was canceled"));
         let identity = identity.ok_or_else(stopped)??;
         // From now on, `swarm leave` waits until the node has joined.
         self.membership_state.write().take_join().ok_or_else(stopped)?;

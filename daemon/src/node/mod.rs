@@ -85,7 +85,7 @@ pub(crate) fn runtime_config(config: &Config) -> Result<skep_runtime::Config> {
     Ok(skep_runtime::Config {
         run_dir: config.run_dir.join("c"),
         state_dir: config.data_dir.join("containers"),
-        shim_exe: std::env::current_exe().context("the path of the skep binary can't be read")?,
+        shim_exe: std::env::current_exe().context("failed to find the path of the skep binary")?,
         cgroup_parent: config.containers.cgroup_parent.clone(),
         reserve: config.containers.reserve,
         device_descriptions: skep_runtime::DEVICE_DESCRIPTIONS.map(PathBuf::from).to_vec(),
@@ -114,9 +114,9 @@ impl Node {
         engine_server: EngineServer,
     ) -> Result<Arc<Self>> {
         std::fs::create_dir_all(&config.run_dir)
-            .with_context(|| format!("{} can't be created", config.run_dir.display()))?;
-        let images = Store::open(&config.data_dir.join("images")).context("the image store can't be opened")?;
-        let runtime = Runtime::new(runtime_config(&config)?).context("the container runtime can't be started")?;
+            .with_context(|| format!("failed to create {}", config.run_dir.display()))?;
+        let images = Store::open(&config.data_dir.join("images")).context("failed to open the image store")?;
+        let runtime = Runtime::new(runtime_config(&config)?).context("failed to start the container runtime")?;
         let engine_id = disk::engine_id(&config.data_dir)?;
         let (mut host_info, images) = (host_info::read(runtime.allocatable_memory()), Arc::new(images));
         let net = network_config(&config)?;
@@ -191,7 +191,7 @@ impl Node {
             "{}; fix this and restart the daemon, or use \"docker swarm leave --force\" and join again",
             skep_common::error_chain(error.as_ref())
         );
-        tracing::error!(error = message, "this node can't take part in its swarm");
+        tracing::error!(error = message, "failed to start this node as a member of its swarm");
         self.set_membership_state(MembershipState::Failed(message));
     }
 
@@ -213,8 +213,8 @@ impl Node {
             return Ok(());
         };
         if membership.founding {
-            tracing::warn!("the daemon stopped during \"swarm init\"; the incomplete swarm is removed");
-            return self.forget().context("the state of an incomplete swarm can't be removed");
+            tracing::warn!("the daemon stopped during \"swarm init\"; undoing the init, so run it again");
+            return self.forget().context("failed to clean up after an interrupted \"swarm init\"");
         }
         if key.is_none() && seal::is_locked(&self.config.data_dir) {
             self.set_membership_state(MembershipState::Locked);
@@ -373,7 +373,7 @@ impl Node {
         let _guard = self.changes.exclusive.lock().await;
         let Some(member) = self.member().filter(|member| member.node_id() == removal.node_id) else { return };
         let message = removal.to_string();
-        tracing::error!(node.id = %removal.node_id, error = message, "the tasks of this node are stopped");
+        tracing::error!(node.id = %removal.node_id, error = message, "this node was removed from the swarm; stopping its tasks");
         // Before the tasks have stopped, so that `info` shows the error at once.
         self.set_membership_state(MembershipState::Failed(message));
         member.stop_after_removal().await;

@@ -40,7 +40,9 @@ impl ManagerAddress for AnnouncementServer {
         // A certificate is not enough: that of a former manager stays valid for some time.
         let leader = request.into_inner();
         if !ca::is_signed(self.holder.current().authorities(), &peer.node_id, &leader) {
-            return Err(Status::permission_denied("the caller did not prove that it has the swarm's state"));
+            return Err(Status::permission_denied(
+                "authentication failed: the caller did not prove that it has the swarm's state",
+            ));
         }
         self.announced.caller.send_replace(peer.node_id);
         self.announced.leader.send_replace(leader);

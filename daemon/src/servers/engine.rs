@@ -131,7 +131,7 @@ impl EngineServer {
     ) -> Result<Response<<Self as NodeApi>::OpenConnectionStream>, Status> {
         let ((input, reader), (writer, output)) = (tokio::io::duplex(BUFFER), tokio::io::duplex(BUFFER));
         let queued = self.0.try_send(tokio::io::join(reader, writer));
-        queued.map_err(|_| Status::resource_exhausted("too many connections wait for the API of this node"))?;
+        queued.map_err(|_| Status::resource_exhausted("this node's API has too many pending connections"))?;
         let revoked = revoked.boxed().shared();
         tokio::spawn(futures::future::select(revoked.clone(), receive(incoming, input).boxed()).map(drop));
         Ok(Response::new(Box::pin(send(output).take_until(revoked).map(Ok))))

@@ -116,7 +116,9 @@ impl ImageServer {
         transfers.retain(|_, running| Arc::strong_count(running) > 1);
         let running = transfers.entry(node_id).or_default();
         if Arc::strong_count(running) > MAX_TRANSFERS {
-            return Err(Status::resource_exhausted(format!("it already sends {MAX_TRANSFERS} layers to this node")));
+            return Err(Status::resource_exhausted(format!(
+                "too many layer downloads from one node: the limit is {MAX_TRANSFERS}"
+            )));
         }
         Ok(Arc::clone(running))
     }

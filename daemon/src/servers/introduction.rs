@@ -12,8 +12,10 @@ pub(crate) struct IntroductionServer(pub(crate) Worker);
 impl Introductions for IntroductionServer {
     async fn introduce(&self, request: Request<IntroduceRequest>) -> Result<Response<IntroduceResponse>, Status> {
         let caller = require_node(&request)?;
-        let address =
-            request.extensions().get::<Address>().ok_or_else(|| Status::internal("the call has no address"))?;
+        let address = request
+            .extensions()
+            .get::<Address>()
+            .ok_or_else(|| Status::internal("the source address of the request is unknown"))?;
         let source = address.0.ip().to_canonical();
         self.0.set_peer_source(&caller.node_id, source);
         Ok(Response::new(IntroduceResponse { source_address: source.to_string() }))

@@ -89,7 +89,7 @@ impl Lab {
     pub fn capture(&self, keep: impl Fn(&Packet) -> bool + Send + 'static) -> Result<Capture> {
         let open =
             || rustix::net::socket_with(AddressFamily::PACKET, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(eth::ALL));
-        let socket = switch::network(&self.init(SWITCH)?)?.run(open)?.context("open a packet socket")?;
+        let socket = switch::network(&self.init(SWITCH)?)?.run(open)?.context("failed to open a packet socket")?;
         sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER)?;
         sockopt::set_socket_timeout(&socket, Timeout::Recv, Some(READ_TIMEOUT))?;
         let shared = Arc::new(Captured::default());
@@ -134,7 +134,7 @@ fn read(socket: &OwnedFd, keep: impl Fn(&Packet) -> bool, shared: &Captured) -> 
             Ok((length, _)) => length,
             Err(Errno::AGAIN) if has_ended => return Ok(()),
             Err(Errno::AGAIN | Errno::INTR) => continue,
-            Err(error) => return Err(error).context("read from a packet socket"),
+            Err(error) => return Err(error).context("failed to read from a packet socket"),
         };
         let Some(packet) = Packet::parse(&buffer[..length]).filter(&keep) else { continue };
         kept += length;

@@ -125,9 +125,10 @@ impl Lab {
             let ended = || child.try_wait().ok().flatten().map(|_| None);
             first_child(helper).map(Some).or_else(ended)
         });
-        let pid = pid.transpose().unwrap_or_else(|| bail!("it ended at once"));
+        let pid = pid.transpose().unwrap_or_else(|| bail!("the daemon exited immediately"));
         let pid = pid.with_context(|| self.end_of_log(node))?;
-        let started = machine::started(pid).context("it ended at once").with_context(|| self.end_of_log(node))?;
+        let started =
+            machine::started(pid).context("the daemon exited immediately").with_context(|| self.end_of_log(node))?;
         Ok(replace(&self.layout.daemon_file(node), &serde_json::to_vec(&Init { pid, started })?)?)
     }
 

@@ -45,13 +45,13 @@ impl Lab {
         fs::create_dir_all(&at)?;
         if !file.exists() {
             format(&file, size, self.record.file_system)
-                .with_context(|| format!("the data disk of {node} can't be made"))?;
+                .with_context(|| format!("failed to create the data disk of {node}"))?;
         }
         // Mounting a file system twice would damage it.
         until(RELEASE_DEADLINE, "the end of the disk's last mount", || (!is_in_use(&file)).then_some(()))?;
         let mut mount = machine.command(&self.record.exe, "mount");
         mount.args(["-o", "loop"]).arg(&file).arg(&at);
-        run(mount).with_context(|| format!("the data disk of {node} can't be mounted"))
+        run(mount).with_context(|| format!("failed to mount the data disk of {node}"))
     }
 
     /// Fills a node's data disk to the last block.
@@ -66,7 +66,7 @@ impl Lab {
                 match fallocate(&file, FallocateFlags::empty(), length, wanted) {
                     Ok(()) => break,
                     Err(Errno::NOSPC) => wanted /= 2,
-                    Err(error) => return Err(error).with_context(|| format!("the disk of {node} can't be filled")),
+                    Err(error) => return Err(error).with_context(|| format!("failed to fill the disk of {node}")),
                 }
             }
             if wanted < free.f_frsize {
@@ -87,7 +87,7 @@ impl Lab {
     pub fn hang_disk(&self, node: &str) -> Result<()> {
         let _lock = self.lock_disk(node)?;
         skep_net_kernel::disk::freeze(File::open(self.disk(node)?)?.as_fd())
-            .with_context(|| format!("the disk of {node} can't be frozen"))
+            .with_context(|| format!("failed to freeze the disk of {node}"))
     }
 
     /// Undoes [`Lab::hang_disk`]. Does nothing if the node is off.
@@ -100,7 +100,7 @@ impl Lab {
     /// machine has none.
     pub(crate) fn lock_disk(&self, machine: &str) -> Result<Option<File>> {
         let Ok(file) = File::open(self.layout.disk_file(machine)) else { return Ok(None) };
-        file.lock().with_context(|| format!("the disk of {machine} can't be locked"))?;
+        file.lock().with_context(|| format!("failed to lock the disk of {machine}"))?;
         Ok(Some(file))
     }
 
@@ -115,7 +115,7 @@ impl Lab {
     pub fn fail_disk(&self, node: &str) -> Result<()> {
         self.resume_disk(node)?;
         skep_net_kernel::disk::shut_down(File::open(self.disk(node)?)?.as_fd())
-            .with_context(|| format!("the disk of {node} can't be stopped"))
+            .with_context(|| format!("failed to simulate a disk failure on {node}"))
     }
 
     /// The data disk of a node that is on, as the host reaches it.
@@ -146,7 +146,7 @@ pub(crate) fn thaw(layout: &Layout, machine: &Init) -> Result<()> {
     let is_disk =
         |entry: &fs::DirEntry| entry.metadata().is_ok_and(|found| found.is_dir() && found.dev() != host.dev());
     for disk in entries.flatten().filter(is_disk).filter_map(|entry| File::open(entry.path()).ok()) {
-        skep_net_kernel::disk::thaw(disk.as_fd()).context("a data disk can't be thawed")?;
+        skep_net_kernel::disk::thaw(disk.as_fd()).context("failed to unfreeze a data disk")?;
     }
     Ok(())
 }

@@ -96,7 +96,7 @@ fn boot(hostname: &str, now: i64, interfaces: &[&str]) -> Result<()> {
         ("cgroup2", "/sys/fs/cgroup", plain),
     ] {
         fs::create_dir_all(at).with_context(|| at.to_owned())?;
-        mount(kind, at, kind, flags, None).with_context(|| format!("mount {at}"))?;
+        mount(kind, at, kind, flags, None).with_context(|| format!("failed to mount {at}"))?;
     }
     let mut modules: Vec<_> = fs::read_dir("/modules")?.flatten().map(|entry| entry.path()).collect();
     modules.sort();
@@ -111,12 +111,12 @@ fn boot(hostname: &str, now: i64, interfaces: &[&str]) -> Result<()> {
     rustix::system::sethostname(hostname.as_bytes())?;
     configure_network(interfaces)?;
     fs::write("/etc/resolv.conf", dns_stub::RESOLV_CONF)?;
-    dns_stub::start().context("start the DNS stub")?;
+    dns_stub::start().context("failed to start the DNS stub")?;
     if Path::new("/dev/vda").exists() {
         fs::create_dir_all("/var/lib/skep")?;
-        mount("/dev/vda", "/var/lib/skep", "ext4", MountFlags::empty(), None).context("mount the disk")?;
+        mount("/dev/vda", "/var/lib/skep", "ext4", MountFlags::empty(), None).context("failed to mount the disk")?;
     }
-    Command::new(BINARY).args([GUEST, "agent"]).stdin(Stdio::null()).spawn().context("start the agent")?;
+    Command::new(BINARY).args([GUEST, "agent"]).stdin(Stdio::null()).spawn().context("failed to start the agent")?;
     loop {
         // Process 1 becomes the parent of processes whose own parent has ended.
         if rustix::process::wait(WaitOptions::empty()).is_err() {
@@ -173,7 +173,7 @@ fn start_daemon(flags: &[String]) -> Result<Child> {
     rustix::termios::tcsetattr(&log, rustix::termios::OptionalActions::Now, &settings)?;
     let mut daemon = Command::new(BINARY);
     daemon.arg("daemon").args(flags).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-    daemon.spawn().context("start the daemon")
+    daemon.spawn().context("failed to start the daemon")
 }
 
 fn answer(stream: TcpStream, running: &Mutex<Option<Child>>) -> Result<()> {
@@ -280,10 +280,10 @@ fn run(args: &[String]) -> Result<u8> {
     let mut piece = vec![0; HEADER];
     loop {
         piece.resize(HEADER, 0);
-        reader.read_exact(&mut piece).context("the virtual machine has ended")?;
+        reader.read_exact(&mut piece).context("the virtual machine stopped")?;
         let length = u32::from_be_bytes([piece[4], piece[5], piece[6], piece[7]]) as usize;
         piece.resize(HEADER + length, 0);
-        reader.read_exact(&mut piece[HEADER..]).context("the virtual machine has ended")?;
+        reader.read_exact(&mut piece[HEADER..]).context("the virtual machine stopped")?;
         let (output, _) = frames::first(&piece)?.context("no piece")?;
         let content = &piece[HEADER..];
         match output {

@@ -229,22 +229,32 @@ impl Lab {
         let (name, nodes, managers) = (&plan.name, self.record.nodes, self.record.managers);
         if (nodes, managers) != (plan.nodes, plan.managers) {
             bail!(
-                "lab {name} is there with {nodes} nodes, {managers} of them managers; take it down first: skep lab down \
-                 --name {name}"
+                "lab {name} already exists with {nodes} nodes, {managers} of them managers; take it down first: \
+                 skep lab down --name {name}"
             );
         }
         if plan.disk.is_some() && plan.disk != self.record.disk {
-            bail!("lab {name} is there with other disks; take it down first: skep lab down --name {name}");
+            bail!(
+                "lab {name} already exists with other disk settings; take it down first: skep lab down --name {name}"
+            );
         }
         if plan.virtual_machines && !self.record.virtual_machines {
-            bail!("lab {name} is there without virtual machines; take it down first: skep lab down --name {name}");
+            bail!(
+                "lab {name} already exists without virtual machines; take it down first: skep lab down --name {name}"
+            );
         }
         if !plan.behind_nat.is_empty() && plan.behind_nat != self.record.behind_nat {
-            bail!("lab {name} is there with other nodes behind NAT; take it down first: skep lab down --name {name}");
+            bail!(
+                "lab {name} already exists with other nodes behind NAT; \
+                take it down first: skep lab down --name {name}"
+            );
         }
         if plan.topology != self.record.topology {
             let topology = self.record.topology;
-            bail!("lab {name} is there with the topology {topology}; take it down first: skep lab down --name {name}");
+            bail!(
+                "lab {name} already exists with the topology {topology}; \
+                take it down first: skep lab down --name {name}"
+            );
         }
         self.record.stage = self.record.stage.max(plan.stage);
         self.record.exe = exe;
@@ -361,7 +371,7 @@ impl Lab {
     /// Fails if the lab has no node with this name.
     pub fn known_node(&self, node: &str) -> Result<()> {
         self.known(node)?;
-        ensure!(layout::is_node(node), "{node} is no node; it runs no daemon");
+        ensure!(layout::is_node(node), "machine {node} is not a swarm node and runs no daemon");
         Ok(())
     }
 
@@ -442,7 +452,8 @@ impl Lab {
     pub fn restart(&self, machine: &str) -> Result<()> {
         self.known(machine)?;
         let _lock = LabLock::wait(&self.layout, &mut |_| {})?;
-        self.init(SWITCH).with_context(|| format!("first: skep lab up --name {}", self.layout.name()))?;
+        self.init(SWITCH)
+            .with_context(|| format!("the lab is down; run: skep lab up --name {}", self.layout.name()))?;
         if self.init(machine).is_err() {
             // The run directory stands for a tmpfs, which is empty after a power failure.
             match fs::remove_dir_all(self.layout.node_run_dir(machine)) {
@@ -474,7 +485,7 @@ fn others() -> Vec<String> {
 /// Waits for a condition.
 fn until<T>(deadline: Duration, what: &str, mut condition: impl FnMut() -> Option<T>) -> Result<T> {
     let found = poll(deadline, Duration::from_millis(5), || condition().ok_or(())).ok();
-    found.with_context(|| format!("{what} did not come within {} s", deadline.as_secs()))
+    found.with_context(|| format!("timed out after {} s waiting for {what}", deadline.as_secs()))
 }
 
 /// Repeats `attempt` until it succeeds, and sleeps for `interval` in between.

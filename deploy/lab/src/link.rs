@@ -31,7 +31,10 @@ impl Lab {
         ensure!(one != other, "a node has no connection to itself: name two nodes");
         for (from, to) in [(one, other), (other, one)] {
             let class = self.nodes().iter().position(|node| node == to).unwrap_or_default() + 1;
-            ensure!(class <= MAX_NODE, "{to}: only connections to the first {MAX_NODE} nodes can be changed");
+            ensure!(
+                class <= MAX_NODE,
+                "can't change the link to {to}: only links to the first {MAX_NODE} nodes can be changed"
+            );
             let interface = interface_name(self.host(from)?.swarm_interface());
             for (words, may_fail) in commands(&interface, &self.swarm_address(to)?, class, impairment) {
                 let mut tc = self.exec(from, "tc")?;

@@ -35,7 +35,7 @@ impl LabLock {
         let until = Instant::now() + time_limit;
         let mut said = false;
         loop {
-            if let Some(file) = take(&path).with_context(|| format!("{} can't be locked", path.display()))? {
+            if let Some(file) = take(&path).with_context(|| format!("failed to lock {}", path.display()))? {
                 return Ok(Self { path, _file: file });
             }
             if !said {

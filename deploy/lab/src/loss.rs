@@ -63,7 +63,7 @@ impl Rules {
             self.sent.push(ipv4().iif_name(&swarm_port(sender)).destination_in(address(receiver)));
             return Ok(());
         }
-        ensure!(sender.is_visible_to(receiver), "{} has no direct path to {}", sender.name, receiver.name);
+        ensure!(sender.is_visible_to(receiver), "{} has no direct network path to {}", sender.name, receiver.name);
         self.received.push(ipv4().oif_name(&swarm_port(receiver)).source_in(address(sender)));
         Ok(())
     }

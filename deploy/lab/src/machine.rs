@@ -126,7 +126,7 @@ fn wait_for_end(fd: std::os::fd::BorrowedFd<'_>, deadline: Duration) -> Result<(
     let mut polled = [rustix::event::PollFd::new(&fd, rustix::event::PollFlags::IN)];
     let timeout = rustix::event::Timespec { tv_sec: i64::try_from(deadline.as_secs())?, tv_nsec: 0 };
     if rustix::event::poll(&mut polled, Some(&timeout))? == 0 {
-        bail!("a process did not end within {} s after its signal", deadline.as_secs());
+        bail!("a lab process did not exit within {} s after it was signaled", deadline.as_secs());
     }
     Ok(())
 }
@@ -155,7 +155,7 @@ fn make_namespaces(hostname: &str, file: &Path) -> Result<()> {
     nix::sched::unshare(
         CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWPID,
     )
-    .context("namespaces can't be made; are you root?")?;
+    .context("failed to create namespaces; are you root?")?;
     let mut child = Command::new(std::env::current_exe()?)
         .args([INIT, hostname])
         .arg(file)
@@ -177,7 +177,7 @@ fn make_namespaces(hostname: &str, file: &Path) -> Result<()> {
 /// Records the first process of a machine.
 fn record(pid: u32, file: &Path) -> Result<()> {
     let pid = i32::try_from(pid)?;
-    let started = started(pid).context("the machine's first process ended at once")?;
+    let started = started(pid).context("the lab machine's init process exited immediately")?;
     Ok(replace(file, &serde_json::to_vec(&Init { pid, started })?)?)
 }
 
@@ -212,15 +212,15 @@ fn first_process(hostname: &str, file: &Path) -> Result<()> {
 pub fn enter_main(args: &[String]) -> Result<u8> {
     let args = match args {
         [first, rest @ ..] if first == OWN_SESSION => {
-            rustix::process::setsid().context("a new session can't be created for the program")?;
+            rustix::process::setsid().context("failed to detach the program with setsid")?;
             rest
         }
         args => args,
     };
     let [pid, program, rest @ ..] = args else { bail!("usage: skep {ENTER} [{OWN_SESSION}] PID PROGRAM [ARGS]") };
-    let pid = pid.parse().ok().and_then(Pid::from_raw).context("not a process id")?;
+    let pid = pid.parse().ok().and_then(Pid::from_raw).context("the PID argument is not a process id")?;
     let directory = std::env::current_dir().ok();
-    let machine = rustix::process::pidfd_open(pid, PidfdFlags::empty()).context("the machine is not running")?;
+    let machine = rustix::process::pidfd_open(pid, PidfdFlags::empty()).context("the lab machine is not running")?;
     rustix::thread::move_into_thread_name_spaces(
         machine.as_fd(),
         ThreadNameSpaceType::NETWORK
@@ -229,7 +229,7 @@ pub fn enter_main(args: &[String]) -> Result<u8> {
             | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION
             | ThreadNameSpaceType::PROCESS_ID,
     )
-    .context("the machine can't be entered")?;
+    .context("failed to enter the lab machine's namespaces")?;
     // Entering a mount namespace resets the working directory, but the caller's paths are relative to it.
     if let Some(directory) = directory {
         let _ = std::env::set_current_dir(directory);

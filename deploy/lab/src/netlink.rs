@@ -22,13 +22,13 @@ pub(crate) async fn configure(handle: &Handle, interfaces: &[Interface]) -> Resu
     for (index, interface) in interfaces.iter().enumerate() {
         let name = interface_name(index);
         let settings = LinkUnspec::new_with_name(&name).mtu(interface.mtu).up().build();
-        handle.link().set(settings).execute().await.with_context(|| format!("set link {name} up"))?;
+        handle.link().set(settings).execute().await.with_context(|| format!("failed to set link {name} up"))?;
         add_address(handle, &name, interface.address).await?;
         if let Some(gateway) = interface.gateway {
             let link = rtnl::index(handle, &name).await?;
             let route = RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(gateway).output_interface(link);
             let route = if interface.address.contains(&gateway) { route } else { route.onlink() };
-            handle.route().add(route.build()).execute().await.context("add the default route")?;
+            handle.route().add(route.build()).execute().await.context("failed to add the default route")?;
         }
     }
     Ok(())
@@ -39,7 +39,7 @@ pub(crate) async fn add_bridge(handle: &Handle, name: &str) -> Result<u32> {
     let bridge = LinkBridge::new(name).mcast_snooping(false).up().build();
     match handle.link().add(bridge).execute().await {
         Err(rtnetlink::Error::NetlinkError(error)) if error.to_io().kind() == ErrorKind::AlreadyExists => {}
-        added => added.with_context(|| format!("add bridge {name}"))?,
+        added => added.with_context(|| format!("failed to add bridge {name}"))?,
     }
     Ok(rtnl::index(handle, name).await?)
 }
@@ -47,12 +47,12 @@ pub(crate) async fn add_bridge(handle: &Handle, name: &str) -> Result<u32> {
 /// Makes a link a port of the bridge with this index.
 pub(crate) async fn attach(handle: &Handle, link: &str, bridge: u32) -> Result<()> {
     let attached = handle.link().set(LinkUnspec::new_with_name(link).controller(bridge).build()).execute().await;
-    attached.with_context(|| format!("add link {link} to a bridge"))
+    attached.with_context(|| format!("failed to add link {link} to a bridge"))
 }
 
 pub(crate) async fn set_up(handle: &Handle, link: &str) -> Result<()> {
     let changed = handle.link().set(LinkUnspec::new_with_name(link).up().build()).execute().await;
-    changed.with_context(|| format!("set link {link} up"))
+    changed.with_context(|| format!("failed to set link {link} up"))
 }
 
 /// Makes a link send packets as they would be on a wire. Otherwise a veth pair passes on up to 64 KiB as one packet.
@@ -65,5 +65,5 @@ pub(crate) async fn disable_segmentation_offload(handle: &Handle, link: &str) ->
 pub(crate) async fn add_address(handle: &Handle, link: &str, address: Ipv4Net) -> Result<()> {
     let index = rtnl::index(handle, link).await?;
     let request = handle.address().replace_ip(index, address.addr().into(), address.prefix_len());
-    request.execute().await.with_context(|| format!("add address {address} to link {link}"))
+    request.execute().await.with_context(|| format!("failed to add address {address} to link {link}"))
 }

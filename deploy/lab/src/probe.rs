@@ -49,7 +49,7 @@ impl Lab {
 fn parse(body: &str) -> Result<WhoamiResponse> {
     let field = |name: &str| {
         let found = body.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(": "));
-        found.map(str::trim).with_context(|| format!("no {name} in the answer {body:?}"))
+        found.map(str::trim).with_context(|| format!("field {name} is missing in the HTTP response {body:?}"))
     };
     let client = field("RemoteAddr")?;
     let client = client.rsplit_once(':').map_or(client, |(ip, _)| ip).trim_matches(['[', ']']);

@@ -57,7 +57,7 @@ impl<'a> StepPrinter<'a> {
                 return Ok(found);
             }
             if Instant::now() > end {
-                bail!("{what}: nothing within {} s", within.as_secs());
+                bail!("{what}: timed out after {} s", within.as_secs());
             }
             self.still(what);
             std::thread::sleep(POLL_INTERVAL);
@@ -72,7 +72,7 @@ impl<'a> StepPrinter<'a> {
                 self.still(what);
                 std::thread::sleep(POLL_INTERVAL);
             }
-            call.join().unwrap_or_else(|_| bail!("{what}: the call panicked"))
+            call.join().unwrap_or_else(|_| bail!("{what}: the thread for this step panicked"))
         })
     }
 }

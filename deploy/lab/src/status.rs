@@ -77,7 +77,10 @@ impl Lab {
         std::thread::scope(|scope| {
             // Asks in parallel, because daemons may be slow.
             let asked: Vec<_> = self.nodes().into_iter().map(|node| scope.spawn(|| self.node_status(node))).collect();
-            asked.into_iter().map(|node| node.join().unwrap_or_else(|_| bail!("a node's status panicked"))).collect()
+            asked
+                .into_iter()
+                .map(|node| node.join().unwrap_or_else(|_| bail!("the thread that queries a node's status panicked")))
+                .collect()
         })
     }
 

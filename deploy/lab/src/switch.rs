@@ -28,7 +28,7 @@ pub(crate) fn make(switch: &Init, lab_network: &Network) -> Result<()> {
             if segment.is_public {
                 // A bridge without its own MAC address takes that of a port, which changes when machines boot.
                 let with_mac = LinkUnspec::new_with_ifindex(bridge).address(mac(segment.gateway().addr())).build();
-                handle.link().set(with_mac).execute().await.context("set the MAC address of the gateway")?;
+                handle.link().set(with_mac).execute().await.context("failed to set the MAC address of the gateway")?;
                 add_address(handle, &segment.name, segment.gateway()).await?;
             }
         }
@@ -49,7 +49,7 @@ pub(crate) fn plug_in(switch: &Init, machine: &Init, host: &Host) -> Result<()> 
             let bridge = rtnl::index(handle, &interface.segment).await?;
             let pair = LinkVeth::new(&port, &name).set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]));
             let added = handle.link().add(pair.mtu(interface.mtu).controller(bridge).up().build()).execute().await;
-            added.with_context(|| format!("add veth pair {port} and {name}"))?;
+            added.with_context(|| format!("failed to add veth pair {port} and {name}"))?;
         }
         Ok(())
     })
@@ -67,7 +67,7 @@ fn mac(address: Ipv4Addr) -> Vec<u8> {
 
 pub(crate) fn network(machine: &Init) -> Result<Namespace> {
     let path = PathBuf::from(format!("/proc/{}/ns/net", machine.pid));
-    Namespace::open(&path).context("the machine's network can't be entered; did it end?")
+    Namespace::open(&path).context("failed to enter the machine's network namespace; is it still running?")
 }
 
 /// Talks to the kernel about the links of one machine.

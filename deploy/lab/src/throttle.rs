@@ -25,7 +25,7 @@ impl Lab {
         self.known_node(node)?;
         ensure!(!self.record.virtual_machines, "{node} is a virtual machine: its daemon can't be limited from here");
         if let Some(share) = share {
-            ensure!((0.001..=64.0).contains(&share), "a daemon gets from 0.1 % of a CPU to 64 CPUs");
+            ensure!((0.001..=64.0).contains(&share), "the CPU limit must be between 0.001 and 64 CPUs");
         }
         let pid = self.daemon_pid(node).with_context(|| format!("the daemon of {node} is down"))?;
         let (group, unified) = group(&self.layout.daemon_cgroup(node))?;
@@ -56,7 +56,7 @@ fn group(path: &str) -> Result<(PathBuf, bool)> {
     let unified = root.join("cgroup.controllers").exists();
     let root = if unified { root.to_owned() } else { root.join("cpu") };
     let group = root.join(path);
-    fs::create_dir_all(&group).with_context(|| format!("control group {} can't be made", group.display()))?;
+    fs::create_dir_all(&group).with_context(|| format!("failed to create cgroup {}", group.display()))?;
     if unified {
         // Each ancestor must enable the controller for its children.
         let above: Vec<&Path> = group.ancestors().skip(1).take_while(|above| above.starts_with(&root)).collect();
@@ -91,7 +91,7 @@ fn write(file: &Path, value: &str) -> Result<()> {
     // Not `fs::write`, which would make a file that is missing.
     let open = fs::OpenOptions::new().write(true).open(file);
     open.and_then(|mut open| std::io::Write::write_all(&mut open, value.as_bytes()))
-        .with_context(|| format!("{value:?} can't be written to {}", file.display()))
+        .with_context(|| format!("failed to write {value:?} to {}", file.display()))
 }
 
 #[cfg(test)]

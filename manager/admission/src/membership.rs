@@ -25,7 +25,7 @@ pub fn address_refusal(state: &State, address: IpAddr, source: Option<IpAddr>) -
     let text = address.to_string();
     let problem = match address_owners(state, &text).find(is_owner) {
         _ if is_tunnel_address(address) => "240.0.0.0/8 is reserved for the tunnel between nodes".to_owned(),
-        Some(owner) => format!("node {} has it", owner.name()),
+        Some(owner) => format!("node {} already uses it", owner.name()),
         None => family_conflict(state, address)?,
     };
     let message = format!("this node can't have the data path address {address}: {problem}");

@@ -48,7 +48,10 @@ pub fn create(state: &State, service: &Service, id: &ServiceId, author: &str) ->
     let name = service.name();
     let is_sibling = |other: &Service| !other.removing && other.one_off().is_some_and(|of| of.service_id == service.id);
     if state.services().filter(|other| is_sibling(other)).count() >= MAX_OF_SERVICE {
-        return Err(Hinted::new(format!("service {name} has {MAX_OF_SERVICE} one-off tasks"), "end one of them"));
+        return Err(Hinted::new(
+            format!("service {name} is at its limit of {MAX_OF_SERVICE} one-off tasks"),
+            "stop one of them",
+        ));
     }
     // The task whose data the command sees: the present one of the first slot, or else the last one.
     let placed =
@@ -154,7 +157,7 @@ fn node_with_data(
     let awaits_first_task = !model.is_some_and(shows_node) && service.spec().replicas() > Some(0);
     let no_node_yet = || {
         let hint = "try again when its first task has started, or scale it to 0";
-        Hinted::new(format!("the data of service {} has no node yet", service.name()), hint)
+        Hinted::new(format!("it is not known yet which node holds the data of service {}", service.name()), hint)
     };
     match VolumeAffinity::of(state, &mounters, consumer, container, slot) {
         VolumeAffinity::Node(node_id, data) => match state.node(&node_id).filter(|_| !is_usable(&node_id)) {

@@ -23,9 +23,9 @@ pub(crate) enum CodecError {
     Missing { message: &'static str, field: &'static str },
     #[error("a {message} could not be decoded: {source}")]
     Decode { message: &'static str, source: prost::DecodeError },
-    #[error("a membership is invalid: {reason}")]
+    #[error("invalid Raft membership: {reason}")]
     Membership { reason: String },
-    #[error("there is a gap in the entries to append: found entry {found} instead of {expected}")]
+    #[error("the received Raft log entries have a gap: found entry {found} instead of {expected}")]
     Gap { expected: u64, found: u64 },
 }
 

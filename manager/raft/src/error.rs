@@ -20,7 +20,7 @@ pub enum Error {
     /// Another manager leads.
     #[error("this manager does not lead the cluster; {}", match leader {
         Some(leader) => format!("ask manager {:x} at {}", leader.id, leader.address),
-        None => "it knows no leader at the moment; try again, or run this on another manager".into(),
+        None => "no leader is known at the moment; try again, or run this on another manager".into(),
     })]
     NotLeader {
         /// The leader, if it is known.
@@ -58,7 +58,7 @@ pub enum Error {
         reason: String,
     },
     /// The deadline passed. Nothing was changed.
-    #[error("nothing was changed within {waited:.0?}, while {activity}; try again")]
+    #[error("nothing was changed: timed out after {waited:.0?} while {activity}; try again")]
     Timeout {
         /// Time until the error.
         waited: Duration,
@@ -96,7 +96,7 @@ pub enum Error {
         id: u64,
     },
     /// The cluster would have no manager left.
-    #[error("manager {id:x} is the last one; add another one first")]
+    #[error("manager {id:x} is the last manager; promote another node first")]
     LastMember {
         /// The given Raft id.
         id: u64,
@@ -141,8 +141,8 @@ pub enum Error {
     },
     /// A new member did not receive the log in time and was removed again.
     #[error(
-        "manager {id:x} at {address} did not receive the log within {waited:.0?}; check that the managers can reach this \
-         address, then add it again"
+        "manager {id:x} at {address} did not receive the Raft log within {waited:.0?}; check that the managers can \
+         reach this address, then add it again"
     )]
     NotCaughtUp {
         /// The new member's Raft id.
@@ -154,8 +154,8 @@ pub enum Error {
     },
     /// The next leader needs this leader's vote, and can't request it.
     #[error(
-        "the leader must stay a manager: its successor at {successor} did not confirm that it reaches {address}, so it could not \
-         be elected. Make this address reachable from all managers, and try again"
+        "can't demote the leader: the next leader at {successor} did not confirm that it can reach {address}, which \
+         it needs to be elected. Make this address reachable from all managers, and try again"
     )]
     NoSuccessor {
         /// The next leader's address.
@@ -205,7 +205,7 @@ pub enum Error {
     #[error("the raft configuration is invalid: {0}")]
     Config(String),
     /// A change of the members was refused.
-    #[error("the members of the raft group were not changed: {0}")]
+    #[error("the Raft membership change was refused: {0}")]
     Membership(String),
 }
 

@@ -112,10 +112,7 @@ impl Inner {
                 break;
             }
             if now.state.is_leader() && self.transfer.has_failed(now.current_term, Instant::now()) {
-                tracing::warn!(
-                    term = now.current_term,
-                    "the transfer of leadership has failed; trying another manager"
-                );
+                tracing::warn!(term = now.current_term, "leadership transfer failed; trying another manager");
                 self.transfer_to_any(&now).await;
             }
             let is_joint = now.membership_config.membership().get_joint_config().len() > 1;
@@ -208,7 +205,7 @@ impl Inner {
             Decision::Continue => {
                 tracing::error!(
                     node.id = self.config.node,
-                    "there is another cluster with the state of this one, made with --force-new-cluster or from a backup, but \
+                    "a second cluster was created from this one with --force-new-cluster or from a backup, although \
                      this cluster works: run \"swarm leave --force\" on the managers of the other one"
                 );
                 self.pool.set_superseded(false);

@@ -133,7 +133,7 @@ impl PeerClient {
             Some(answer)
         });
         let Some(call) = call else {
-            return Err(Unreachable::from_string("too many calls to other managers are not answered yet").into());
+            return Err(Unreachable::from_string("too many requests to other managers are pending").into());
         };
         let limit = option.hard_ttl();
         match tokio::time::timeout(limit, call).await {
@@ -315,7 +315,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             }
         };
         health.record_success();
-        let vote = response.vote.ok_or_else(|| NetworkError::from_string("a snapshot response lacks its vote"))?;
+        let vote = response
+            .vote
+            .ok_or_else(|| NetworkError::from_string("invalid Raft snapshot response: the vote field is missing"))?;
         Ok(SnapshotResponse::new(codec::vote_of(vote)))
     }
 

@@ -114,8 +114,8 @@ impl AcknowledgedEntries {
                 peer.id = id,
                 acknowledged = last.index,
                 missing = missing.index,
-                "a manager lacks entries that it has acknowledged: its data directory was reset to an older state, and it must \
-                 join again"
+                "a manager lost Raft log entries that it has acknowledged: its data directory was reset to an older \
+                 state, and it must join again"
             );
         }
         true

@@ -186,7 +186,7 @@ impl Inner {
         match timeout_at(deadline.end, both).await {
             Ok(Ok(permits)) => Ok(permits),
             Ok(Err(_)) => Err(Error::Stopped("it was shut down".into())),
-            Err(_) => Err(deadline.timeout("waiting for too many other changes")),
+            Err(_) => Err(deadline.timeout("too many other changes were in progress")),
         }
     }
 

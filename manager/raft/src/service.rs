@@ -264,7 +264,7 @@ impl raft_server::Raft for RaftService {
             .inner
             .incoming
             .try_acquire()
-            .map_err(|_| Status::aborted("this manager receives another snapshot; try again later"))?;
+            .map_err(|_| Status::aborted("this manager is already receiving a Raft snapshot; try again later"))?;
         let snapshots = Arc::clone(&self.inner.snapshots);
         let writer = offload(move || snapshots.writer(&meta)).await.flatten().map_err(not_stored)?;
         let file = receive(&mut chunks, writer).await?;
@@ -289,12 +289,12 @@ impl raft_server::Raft for RaftService {
         self.check_member(&caller, request.from)?;
         // Answer immediately, without waiting for a quorum, because the caller may want to start an election.
         if !self.inner.metrics().state.is_leader() {
-            return Err(Status::failed_precondition("this manager does not lead"));
+            return Err(Status::failed_precondition("this manager is not the leader"));
         }
         let linearizer = tokio::select! {
             biased;
             linearizer = self.inner.core.get_read_linearizer(ReadPolicy::ReadIndex) => linearizer.map_err(|e| e.to_string()),
-            () = self.inner.wait_leaderless() => Err("no quorum confirms that this manager leads".to_owned()),
+            () = self.inner.wait_leaderless() => Err("no majority of managers confirmed this leader".to_owned()),
         };
         let linearizer = linearizer.map_err(|reason| {
             let mut status = Status::unavailable(reason);
@@ -318,7 +318,7 @@ impl raft_server::Raft for RaftService {
             self.inner.require_way_to(request.from).await?;
         }
         if request.gives_vote && !self.inner.member_status.expect_vote() {
-            return Err(Status::failed_precondition("this manager has cancelled its join"));
+            return Err(Status::failed_precondition("this manager is no longer trying to join the swarm"));
         }
         let acknowledged = self.inner.progress.acknowledged(request.from);
         Ok(Response::new(v1::RaftProbeResponse { acknowledged }))
@@ -364,8 +364,12 @@ impl RaftService {
             return Err(Status::invalid_argument("the first message of a snapshot must be its header"));
         };
         self.check_target(header.to)?;
-        let vote = header.vote.ok_or_else(|| Status::invalid_argument("a snapshot header lacks its vote"))?;
-        let meta = header.meta.ok_or_else(|| Status::invalid_argument("a snapshot header lacks its position"))?;
+        let vote = header
+            .vote
+            .ok_or_else(|| Status::invalid_argument("invalid Raft snapshot header: the vote field is missing"))?;
+        let meta = header
+            .meta
+            .ok_or_else(|| Status::invalid_argument("invalid Raft snapshot header: the log position is missing"))?;
         let meta = codec::meta_of(meta).map_err(invalid)?;
         self.check_leader(caller, vote.node, meta.last_log_id)?;
         Ok((codec::vote_of(vote), meta))
@@ -383,7 +387,7 @@ async fn receive(
             Some(Kind::Data(data)) => {
                 bytes += data.len() as u64;
                 if data.len() > CHUNK_BYTES || bytes > MAX_SNAPSHOT_BYTES {
-                    return Err(Status::out_of_range("the snapshot or a chunk of it is too large"));
+                    return Err(Status::out_of_range("the Raft snapshot or one of its chunks is too large"));
                 }
                 writer =
                     offload(move || writer.write_all(&data).map(|()| writer)).await.flatten().map_err(not_stored)?;
@@ -391,7 +395,7 @@ async fn receive(
             Some(Kind::End(end)) if end.bytes == bytes => {
                 return offload(move || writer.finish()).await.flatten().map_err(not_stored);
             }
-            Some(_) | None => return Err(Status::data_loss("the snapshot ended early")),
+            Some(_) | None => return Err(Status::data_loss("the transfer of the Raft snapshot is incomplete")),
         }
     }
 }

@@ -70,7 +70,7 @@ pub enum ReadError {
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
     /// The state has no cluster object.
-    #[error("it contains no swarm")]
+    #[error("the backup contains no swarm state")]
     NoSwarm,
     /// The CA's certificate is invalid.
     #[error(transparent)]

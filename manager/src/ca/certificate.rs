@@ -58,7 +58,7 @@ pub fn role_name(role: Role) -> &'static str {
 pub fn read(der: &[u8]) -> Result<Certificate, Error> {
     let (rest, parsed) = X509Certificate::from_der(der).map_err(|error| Error::Malformed(error.to_string()))?;
     if !rest.is_empty() {
-        return Err(Error::Malformed("there is data after its end".into()));
+        return Err(Error::Malformed("trailing data after the certificate".into()));
     }
     let subject = parsed.subject();
     let role = match only(subject.iter_organizational_unit()) {

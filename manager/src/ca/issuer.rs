@@ -60,8 +60,9 @@ impl Issuer {
     /// # Errors
     /// Why they refuse them.
     pub(super) fn verify(&self, now: SystemTime) -> Result<(), Error> {
-        let refused =
-            |error: &dyn std::fmt::Display| Error::Certificate(format!("nodes refuse what it signs: {error}"));
+        let refused = |error: &dyn std::fmt::Display| {
+            Error::Certificate(format!("nodes would reject certificates signed by this CA: {error}"))
+        };
         let (_, request) = certificate::request().map_err(|error| refused(&error))?;
         let subject = Peer { node_id: "sample".into(), role: Role::Manager, cluster_id: "sample".into() };
         let chain = certificates(&self.sign(&request, &subject, Duration::from_secs(60), now)?)?;

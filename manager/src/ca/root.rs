@@ -295,7 +295,9 @@ fn requested_key(request: &[u8]) -> Result<rcgen::PublicKey, Error> {
 /// A serial number: positive, at most 20 bytes (RFC 5280, 4.1.2.2), with more than 64 random bits.
 pub(super) fn serial() -> Result<SerialNumber, Error> {
     let mut bytes = [0_u8; 16];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| Error::Sign("the system returns no random numbers".into()))?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| Error::Sign("the system's random number generator failed".into()))?;
     bytes[0] = bytes[0] & 0x7f | 0x40;
     Ok(SerialNumber::from_slice(&bytes))
 }

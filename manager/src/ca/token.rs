@@ -36,7 +36,7 @@ pub enum Error {
     #[error("no join token can be created: {0}")]
     Root(#[from] root::Error),
     /// The system returned no random numbers.
-    #[error("no join token can be created: the system returns no random numbers")]
+    #[error("no join token can be created: the system's random number generator failed")]
     Random,
 }
 

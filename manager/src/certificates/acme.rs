@@ -36,9 +36,9 @@ enum OrderError {
     Key(#[from] rcgen::Error),
     #[error(transparent)]
     Store(#[from] store::Error),
-    #[error("the account can't be stored")]
+    #[error("the ACME account could not be stored")]
     Account,
-    #[error("its certificate is damaged, has expired, or is for another key")]
+    #[error("the certificate from the CA is damaged, has expired, or is for another key")]
     Unusable,
     /// Never shown: the failure is stored, and gets its text there.
     #[error("the order has failed")]
@@ -81,14 +81,14 @@ impl<'a> AcmeClient<'a> {
             }
             Err(error) => OrderFailure::Unreachable(error_chain(&error)),
         };
-        tracing::warn!(?failure, "the order of a certificate has failed");
+        tracing::warn!(?failure, "failed to obtain a certificate");
         store.change(host, |record| certificates::record_failure(record, &failure, &routing, store.now())).await
     }
 
     /// Asks the CA when a certificate should be renewed, and stores the answer.
     pub(super) async fn ask_for_advice(&self, host: &HostName) -> Result<(), store::Error> {
         let advice = Box::pin(self.advice(host)).await.unwrap_or_else(|error| {
-            tracing::warn!(error = error_chain(&error), "the CA has not told when to renew the certificate");
+            tracing::warn!(error = error_chain(&error), "failed to get the certificate's renewal time from the CA");
             RenewalAdvice::Unknown
         });
         self.store.change(host, |record| certificates::record_advice(record, advice, self.store.now())).await
@@ -244,7 +244,7 @@ async fn validate(order: &mut Order, challenge: Option<ChallengeType>) -> Result
         order.poll_ready(&POLLING).await?;
     }
     if order.state().status == OrderStatus::Invalid {
-        let detail = "the order has ended".to_owned();
+        let detail = "the CA marked the certificate order as invalid".to_owned();
         return Err(OrderError::Known(OrderFailure::Refused { detail, retry_after: Duration::ZERO }));
     }
     Ok(())

@@ -72,7 +72,7 @@ async fn carry_out(client: &AcmeClient<'_>, host: HostName, errand: Errand) -> H
         Errand::Advice => client.ask_for_advice(&host).await,
     };
     if let Err(error) = stored {
-        tracing::warn!(%error, "the answer of the CA was not stored; trying again");
+        tracing::warn!(%error, "failed to store the CA's response; trying again");
         sleep(ORDER_RETRY).await;
     }
     host

@@ -37,7 +37,10 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateCluste
     if !auto_lock {
         if request.rotate_unlock_key {
             let hint = "run \"docker swarm update --autolock=true\" first";
-            return Err(Status::invalid_argument(Hinted::new("managers are not locked", hint)));
+            return Err(Status::invalid_argument(Hinted::new(
+                "can't rotate the unlock key: autolock is disabled",
+                hint,
+            )));
         }
         next.unlock_key.clear();
     } else if next.unlock_key.is_empty() || request.rotate_unlock_key {

@@ -15,8 +15,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Takes the tasks of a node out of the balancers, and waits for their end. No failure prevents the departure.
 pub(crate) async fn prepare(control: &Control, node_id: &NodeId) {
     let result = tokio::time::timeout(DEADLINE, Box::pin(stop_tasks(control, node_id))).await;
-    if let Err(status) = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("they have not ended in time"))) {
-        tracing::warn!(node.id = %node_id, error = status.message(), "tasks still run on a node that departs");
+    if let Err(status) =
+        result.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out waiting for the tasks to stop")))
+    {
+        tracing::warn!(node.id = %node_id, error = status.message(), "a leaving node still has running tasks");
     }
 }
 

@@ -31,7 +31,10 @@ pub(crate) fn leaderless(reason: &str) -> Status {
 /// The leader may be one of them, and the rest of the swarm may still reach it.
 pub(super) fn leaderless_reason(unreachable: &[String]) -> Hinted {
     if unreachable.is_empty() {
-        return Hinted::new("the managers are electing one, which may take some seconds on busy machines", "try again");
+        return Hinted::new(
+            "the managers are electing a leader, which may take some seconds on busy machines",
+            "try again",
+        );
     }
     let addresses = skep_domain::text::names(unreachable);
     Hinted::new(
@@ -210,7 +213,7 @@ mod tests {
 
     #[test]
     fn a_manager_that_may_be_cut_off_from_the_leader_names_the_managers_that_it_lacks() {
-        assert!(leaderless_reason(&[]).to_string().starts_with("the managers are electing one"));
+        assert!(leaderless_reason(&[]).to_string().starts_with("the managers are electing a leader"));
         let reason = leaderless_reason(&["192.0.2.1:2377".to_owned()]).to_string();
         assert!(reason.contains("can't reach 192.0.2.1:2377") && reason.contains("another manager"), "{reason}");
         assert!(!reason.contains("are electing"), "{reason}");

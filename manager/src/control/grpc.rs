@@ -82,7 +82,9 @@ impl tower::Service<http::Request<Body>> for ControlService {
             return Box::pin(async move { Ok(server.server_streaming(handler, request).await) });
         }
         let Some(&(_, method)) = METHODS.iter().find(|(known, _)| *known == name) else {
-            return Box::pin(async { Ok(Status::unimplemented("this manager does not know the method").into_http()) });
+            return Box::pin(async {
+                Ok(Status::unimplemented("this manager does not support this API call").into_http())
+            });
         };
         let handler = service_fn(move |request| answer(Arc::clone(&control), method, request));
         Box::pin(async move { Ok(server.unary(handler, request).await) })

@@ -22,7 +22,7 @@ pub(super) async fn change_names(
     request: ChangeImageNamesRequest,
 ) -> Result<Empty, Status> {
     if request.changes.len() > names::MAX_NAMES {
-        return Err(Status::invalid_argument(format!("a swarm stores at most {} names of images", names::MAX_NAMES)));
+        return Err(Status::invalid_argument(format!("a swarm stores at most {} image names", names::MAX_NAMES)));
     }
     let plan = |state: &skep_state::State| Ok((names::change(state, &request.changes), Empty {}));
     match control.change_current(call, plan).await {

@@ -49,7 +49,8 @@ pub(super) async fn cancel(control: &Control, call: &Call, request: GetRequest) 
 /// The move of a volume that is in progress, or else its last one.
 pub(super) async fn get(control: &Control, request: GetRequest) -> Result<VolumeMoveView, Status> {
     let (state, name) = (control.current().await?.state, request.reference);
-    let record = moves::find(&state, &name).ok_or_else(|| Status::not_found(format!("volume {name} has no move")))?;
+    let record = moves::find(&state, &name)
+        .ok_or_else(|| Status::not_found(format!("no current or past move of volume {name} was found")))?;
     Ok(moves::view_at(&state, record, now()))
 }
 

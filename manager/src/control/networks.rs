@@ -14,7 +14,7 @@ use super::{Call, Control, MAX_ATTEMPTS, errors};
 
 /// Creates a network. The same command allocates its subnet and VNI.
 pub(super) async fn create(control: &Control, call: &Call, request: CreateNetworkRequest) -> Result<Network, Status> {
-    let spec = request.spec.ok_or_else(|| Status::invalid_argument("a network needs a spec"))?;
+    let spec = request.spec.ok_or_else(|| Status::invalid_argument("the request has no network spec"))?;
     let answer = Network { id: request.id, ..Network::default() };
     let _creating = control.creating_network.lock().await;
     let mut attempts = 1;

@@ -38,7 +38,7 @@ pub(super) async fn list(control: &Control, _: ListNodesRequest) -> Result<ListN
 pub(super) async fn update(control: &Control, call: &Call, request: UpdateNodeRequest) -> Result<Node, Status> {
     let state = &call.view.state;
     let node = find(state, &request.reference)?;
-    let spec = request.spec.ok_or_else(|| Status::invalid_argument("a node needs a spec"))?;
+    let spec = request.spec.ok_or_else(|| Status::invalid_argument("the request has no node spec"))?;
     // Repeated if the leader has changed the node's status or addresses at the same time.
     let plan = |state: &State| {
         let node = find(state, &request.reference)?;
@@ -118,7 +118,9 @@ impl Control {
         let plan = |state: &State| match state.node(id) {
             None => Ok((Vec::new(), Empty {})),
             Some(node) if node.manager.is_none() => Ok((removal(state, &node), Empty {})),
-            Some(_) => Err(Status::unavailable(format!("node {id} just became a manager; it may try again"))),
+            Some(_) => Err(Status::unavailable(format!(
+                "node {id} was not removed because it just became a manager; try again"
+            ))),
         };
         let call = self.begin(skep_proto::id::new()).await?;
         self.change_current(&call, plan).await.map(|_| ())

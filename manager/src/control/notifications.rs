@@ -66,7 +66,7 @@ pub(super) async fn before_removal(control: &Control, stack: &str) {
         }
         let actions = targets.into_iter().map(Action::put).collect();
         if let Err(error) = store::propose_plan(&control.raft, now, actions, REMOVAL_DEADLINE).await {
-            tracing::warn!(stack, %error, "the notifications about failed deployments were not stored");
+            tracing::warn!(stack, %error, "failed to queue notifications about failed deployments");
             return;
         }
     }
@@ -76,7 +76,7 @@ pub(super) async fn before_removal(control: &Control, stack: &str) {
 pub(super) async fn test(control: &Control, request: GetRequest) -> Result<Empty, Status> {
     let target = find(&control.current().await?.state, &request.reference)?;
     send_test(control, &target).await.map_err(|failure| {
-        let message = format!("target {} did not accept the message: {}", target.id, failure.error);
+        let message = format!("failed to send the test notification to target {}: {}", target.id, failure.error);
         Status::failed_precondition(Hinted::new(message, "check its address and type, and that managers can reach it"))
     })?;
     Ok(Empty {})
@@ -111,7 +111,12 @@ pub(crate) async fn send(
     match &result {
         Ok(()) => tracing::info!(target.name = target.id, notification.id = message.id, "a notification was sent"),
         Err(DeliveryFailure { error, .. }) => {
-            tracing::warn!(target.name = target.id, notification.id = message.id, error, "a notification has failed");
+            tracing::warn!(
+                target.name = target.id,
+                notification.id = message.id,
+                error,
+                "failed to send a notification"
+            );
         }
     }
     result

@@ -49,7 +49,7 @@ pub(super) fn authorise<T>(control: &Control, request: &Request<T>) -> Result<()
 pub(super) fn rights<T>(request: &Request<T>) -> Result<Option<Rights>, Status> {
     let Some(value) = request.metadata().get_bin(RIGHTS) else { return Ok(None) };
     let rights = value.to_bytes().ok().and_then(|bytes| Rights::decode(bytes).ok());
-    rights.map(Some).ok_or_else(|| Status::invalid_argument("the rights of the caller can't be read"))
+    rights.map(Some).ok_or_else(|| Status::invalid_argument("the caller's permissions could not be decoded"))
 }
 
 /// The metadata of a call between managers.

@@ -35,7 +35,7 @@ macro_rules! handlers {
             call: &Call,
             request: $create_request,
         ) -> Result<$object, Status> {
-            let spec = request.spec.ok_or_else(|| Status::invalid_argument("a spec is missing"))?;
+            let spec = request.spec.ok_or_else(|| Status::invalid_argument("the request has no spec"))?;
             if let Some(permit) = call.permit() {
                 permit.check_file(ObjectKind::$object, spec.annotations()).map_err(errors::denied)?;
             }
@@ -65,7 +65,7 @@ macro_rules! handlers {
             call: &Call,
             request: $update_request,
         ) -> Result<$object, Status> {
-            let given = request.spec.ok_or_else(|| Status::invalid_argument("a spec is missing"))?;
+            let given = request.spec.ok_or_else(|| Status::invalid_argument("the request has no spec"))?;
             // Repeated if a service that uses the object has changed at the same time.
             let plan = |state: &State| {
                 let found = state.$find(&request.reference);

@@ -23,7 +23,7 @@ pub(super) async fn create(
     call: &Call,
     request: CreateServiceRequest,
 ) -> Result<CreateServiceResponse, Status> {
-    let spec = request.spec.ok_or_else(|| Status::invalid_argument("a service needs a spec"))?;
+    let spec = request.spec.ok_or_else(|| Status::invalid_argument("the request has no service spec"))?;
     let spec = validate::service(&call.view.state, spec, None).map_err(errors::invalid)?;
     let answer = CreateServiceResponse { id: request.id.clone(), warnings: warnings(&call.view.state, &spec) };
     control.change(call, vec![Action::put(spec.into_service(ServiceId::new(&request.id), &call.author))], answer).await
@@ -83,7 +83,8 @@ pub(super) async fn update(
             remarks = use_current_versions(state, &mut earlier);
             earlier
         } else {
-            let spec = request.spec.clone().ok_or_else(|| Status::invalid_argument("a service needs a spec"))?;
+            let spec =
+                request.spec.clone().ok_or_else(|| Status::invalid_argument("the request has no service spec"))?;
             remarks.extend(validate::scaling_warning(&spec, service.spec()));
             spec
         };

@@ -60,7 +60,9 @@ impl TaskApi for Control {
             OwnedTaskId::from(request.metadata().get(CALLING_TASK).and_then(|id| id.to_str().ok()).unwrap_or_default());
         let is_own = state.task(&id).is_some_and(|task| task.node_id == node.as_str());
         if !is_own || authenticate(&state, &Credential::Task(id.clone()), super::now()).is_none() {
-            return Err(Status::permission_denied(format!("node {node} has no such task with a socket")));
+            return Err(Status::permission_denied(format!(
+                "access denied: the task is not on node {node}, or has no API access (skep.socket)"
+            )));
         }
         let incoming = request.into_inner().map(|message| match message {
             Ok(ApiData { data }) if !data.is_empty() => Ok(data),
@@ -72,7 +74,7 @@ impl TaskApi for Control {
         self.task_connections
             .sender
             .try_send((connection, id))
-            .map_err(|_| Status::resource_exhausted("too many connections wait for the API"))?;
+            .map_err(|_| Status::resource_exhausted("too many API connections are waiting; try again later"))?;
         let output = ReaderStream::with_capacity(output, BUFFER).map_ok(|data| ApiData { data }).map_err(Status::from);
         Ok(Response::new(output.take_until(self.stop.clone().cancelled_owned()).boxed()))
     }

@@ -84,7 +84,7 @@ pub(super) async fn detach(control: &Control, node_id: &NodeId, service_id: &Ser
     };
     if service.id() != service_id || service.attached_node() != Some(node_id) {
         return Err(Status::permission_denied(format!(
-            "{service_id} is not an attachment of a container of this node"
+            "{service_id} is not a network attachment of a container on this node"
         )));
     }
     match control.remove_service(as_manager(GetRequest { reference: service_id.to_string() })).await {

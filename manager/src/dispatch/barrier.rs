@@ -58,7 +58,9 @@ impl SharedBarrier {
         // A barrier that is running now may have missed such a change.
         match tokio::time::timeout(TIMEOUT, ended.wait_for(|(last, _)| *last >= number)).await {
             Ok(Ok(ended)) => ended.1.clone(),
-            _ => Err(Status::unavailable("this manager can't confirm that its state is current; try another one")),
+            _ => Err(Status::unavailable(
+                "this manager can't verify that its copy of the swarm state is up to date; try another manager",
+            )),
         }
     }
 }

@@ -38,7 +38,9 @@ pub(super) async fn require_only_instance(control: &Control, node: &Node, instan
         // The address is unused, or it belongs to another machine now.
         Ok(Err(_)) => return Ok(()),
         Err(_) => {
-            return Err(Status::unavailable(format!("{address}, the former address of this node, is slow; try again")));
+            return Err(Status::unavailable(format!(
+                "timed out checking for a duplicate of this node at its former address {address}; try again"
+            )));
         }
     };
     if facts.instance_id.as_deref().is_none_or(|running| running == instance_id) {
@@ -46,7 +48,8 @@ pub(super) async fn require_only_instance(control: &Control, node: &Node, instan
     }
     let refusal = Hinted::new(
         format!(
-            "node {hostname} already runs at {address}, so this machine gets no tasks: one is a copy of the other's disk"
+            "node {hostname} already runs at {address} with the same node ID (a cloned disk), so this machine gets \
+             no tasks"
         ),
         "run \"skep swarm leave --force\" on the copy, and let it join as a new node",
     );

@@ -121,7 +121,7 @@ impl Subscriptions {
                 true => Some(stream.try_next().await),
                 false => timeout_at(next_deadline, stream.try_next()).await.ok().filter(|_| Instant::now() < deadline),
             };
-            let next = next.ok_or_else(|| Status::deadline_exceeded("the node has stopped sending lines"))?;
+            let next = next.ok_or_else(|| Status::deadline_exceeded("the node stopped sending logs"))?;
             let broken = |_| Status::unavailable("the connection to the node was closed");
             let Some(next) = next.map_err(broken)? else { return Ok(()) };
             message = next;
@@ -315,7 +315,7 @@ mod tests {
         for (rest, expected) in [
             (stream::empty().boxed(), None),
             (stream::iter([Err(Status::unknown("reset"))]).boxed(), Some("the connection to the node was closed")),
-            (stream::pending().boxed(), Some("the node has stopped sending lines")),
+            (stream::pending().boxed(), Some("the node stopped sending logs")),
             (stream::iter([Ok(message.clone())]).boxed(), Some("the client has read nothing for 60 s")),
         ] {
             let ((reader, batches), subscriptions) = (log_queue::queue(), Subscriptions::default());

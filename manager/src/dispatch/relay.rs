@@ -88,7 +88,7 @@ impl Relay {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(Status::unavailable("this manager is shutting down")),
             Err(_) => Err(Status::resource_exhausted(
-                "this manager can't forward reports to the leader fast enough; try another one",
+                "this manager can't forward node reports to the leader fast enough; try another manager",
             )),
         }
     }
@@ -216,7 +216,7 @@ async fn deliver(
         };
         if matches!(status.code(), Code::InvalidArgument | Code::OutOfRange) {
             // Every leader would refuse the request, and it would block all later reports.
-            tracing::warn!(error = status.message(), "the leader refused reports as invalid; they are dropped");
+            tracing::warn!(error = status.message(), "dropped node reports that the leader rejected as invalid");
             return (0, Vec::new());
         }
         // In the next attempt, the heartbeats would be too old.

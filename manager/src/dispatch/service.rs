@@ -234,10 +234,9 @@ impl DispatcherService {
     async fn answer_report(&self, node_id: &NodeId, message: Checked<ReportRequest>) -> Result<ReportResponse, Status> {
         let this = &self.dispatcher;
         let mut message = message.into_inner();
-        let session = this
-            .session_of(node_id)
-            .filter(|session| session.id == message.session_id)
-            .ok_or_else(|| Status::not_found("this session has ended; open a new one"))?;
+        let session = this.session_of(node_id).filter(|session| session.id == message.session_id).ok_or_else(|| {
+            Status::not_found("this node's session with the manager has ended; the node must reconnect")
+        })?;
         let (state, published) = (this.store.view().state, this.feed.index());
         let acknowledged = {
             let mut generations = session.generations.lock();

@@ -33,7 +33,8 @@ pub(super) async fn serve(dispatcher: &Dispatcher, node_id: &NodeId, session: &W
     match ended {
         Ok(()) | Err(Ended::ClosedByWorker) => tracing::debug!("the worker closed its session"),
         Err(Ended::Cancelled) => {
-            let _ = session.to_worker.try_send(Err(Status::unavailable("the session was closed by the manager")));
+            let _ =
+                session.to_worker.try_send(Err(Status::unavailable("the manager closed its session with this node")));
         }
         Err(Ended::Removed) => {
             let _ = session
@@ -41,7 +42,7 @@ pub(super) async fn serve(dispatcher: &Dispatcher, node_id: &NodeId, session: &W
                 .try_send(Err(Status::permission_denied(format!("node {node_id} was removed from the cluster"))));
         }
         Err(Ended::TooSlow) => {
-            tracing::warn!("the session was closed, because the worker received no messages for 10 s");
+            tracing::warn!("disconnected a worker that accepted no messages for 10 s");
         }
     }
 }

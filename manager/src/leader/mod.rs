@@ -216,7 +216,7 @@ async fn plan_loop(control: &Control) {
         if waited > PLAN_INTERVAL_MAX + SUSPEND_THRESHOLD {
             tracing::warn!(
                 for_ms = waited.as_millis(),
-                "this manager was suspended; the timeouts of all nodes restart"
+                "this manager's process was suspended; restarting the heartbeat timeouts of all nodes"
             );
             control.liveness.restart_timeouts(Instant::now());
         }
@@ -255,7 +255,7 @@ async fn plan_once(
             plan
         }
         Err(panic) => {
-            tracing::error!(error = %panic, "the planner panicked; this is a bug, please report it");
+            tracing::error!(error = %panic, "the orchestrator panicked; this is a bug, please report it");
             return Ok(PLAN_INTERVAL_MAX);
         }
     };

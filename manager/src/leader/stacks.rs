@@ -82,7 +82,7 @@ async fn advance(control: &Control, led_for: Duration) -> Result<Option<Duration
         let StackRound { commands, next_wake, continues } = match tokio::task::spawn_blocking(plan).await {
             Ok(round) => round,
             Err(panic) => {
-                tracing::error!(error = %panic, "the planner of stacks panicked; this is a bug, please report it");
+                tracing::error!(error = %panic, "the stack reconciler panicked; this is a bug, please report it");
                 return Ok(None);
             }
         };

@@ -87,7 +87,7 @@ async fn poll(control: &Control, ask: &AskRegistry, query: TagQuery) -> (TagQuer
     let answer = timeout(POLL_TIMEOUT, ask(query.clone(), known, permit)).await;
     let answer = answer.unwrap_or_else(|_| Err(PollFailure::because("the request to its registry timed out")));
     if let Err(error) = record(control, &query, &answer).await {
-        tracing::warn!(image = query.image, %error, "the answer of a registry about a tag was not stored");
+        tracing::warn!(image = query.image, %error, "failed to store the result of polling an image tag");
         return (query, None);
     }
     (query, answer.ok().map(|polled| polled.digest))

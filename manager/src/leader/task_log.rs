@@ -44,7 +44,7 @@ pub(super) fn write(events: &mut Receiver<Applied>, reasons: &BTreeMap<OwnedTask
         let applied = match events.try_recv() {
             Ok(applied) => applied,
             Err(TryRecvError::Lagged(commands)) => {
-                tracing::warn!(commands, "the changes of tasks by some commands were not logged");
+                tracing::warn!(commands, "some task state changes were not logged");
                 continue;
             }
             Err(TryRecvError::Empty | TryRecvError::Closed) => return,

@@ -21,9 +21,9 @@ const MAX_REFUSAL_CHARS: usize = 255;
 /// Why this manager could not announce itself.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("there is no cluster")]
+    #[error("the swarm is not initialised yet")]
     NoCluster,
-    #[error("this manager is not listed")]
+    #[error("this manager is not in the swarm's node list")]
     NotListed,
     #[error(transparent)]
     Proof(#[from] root::Error),

@@ -41,7 +41,7 @@ impl ReportHandler {
     /// This manager does not lead or has lost its quorum. The sender tries again.
     pub(crate) async fn handle(&self, now: Instant, mut request: RelayRequest) -> Result<u64, Status> {
         if !self.raft.leadership().borrow().is_self {
-            return Err(Status::unavailable("this manager does not lead"));
+            return Err(Status::unavailable("this manager is not the leader"));
         }
         // Read the leadership number first: reports that arrive before a reset are forgotten and must be sent again.
         let leadership = self.liveness.leadership();

@@ -137,7 +137,7 @@ impl SilentNodes {
         match search.await {
             Ok(this) => *self = this,
             Err(panic) => {
-                tracing::error!(error = %panic, "the search for silent nodes panicked; this is a bug, please report it")
+                tracing::error!(error = %panic, "the node heartbeat check panicked; this is a bug, please report it")
             }
         }
     }

@@ -86,5 +86,9 @@ async fn deliver(control: &Control, target: Arc<NotificationTarget>, message: No
 
 async fn conditions(control: &Control) -> Option<HealthReport> {
     let report = health::get(control, HealthRequest::default()).await;
-    report.inspect_err(|status| tracing::warn!(error = status.message(), "no conditions for notifications")).ok()
+    report
+        .inspect_err(|status| {
+            tracing::warn!(error = status.message(), "failed to read the swarm's status for notifications")
+        })
+        .ok()
 }

@@ -77,7 +77,11 @@ impl State {
             Some(action::Kind::Remove(reference)) => self.remove(now, reference).map(Some),
             Some(action::Kind::Task(change)) => self.change_task(now, change),
             Some(action::Kind::Node(change)) => self.change_node(now, change),
-            None => Err(invalid(ObjectKind::Cluster, "", "this version does not know the kind of the action")),
+            None => Err(invalid(
+                ObjectKind::Cluster,
+                "",
+                "unknown type of change; check that all managers run the same version of Skep",
+            )),
         }
     }
 }

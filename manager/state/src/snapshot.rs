@@ -25,7 +25,7 @@ const MAX_RECORD_SIZE: usize = 8 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// An I/O error of the stream.
-    #[error("the snapshot can't be read or written: {0}")]
+    #[error("failed to read or write a snapshot of the swarm's state: {0}")]
     Io(#[from] std::io::Error),
     /// A record can't be decoded.
     #[error("record {number} of the snapshot is damaged: {source}")]
@@ -44,7 +44,7 @@ pub enum SnapshotError {
         bytes: u64,
     },
     /// The stream is no snapshot, or one with another version of the format.
-    #[error("this is not a snapshot of format {FORMAT}: {0}")]
+    #[error("invalid snapshot of the swarm's state (expected format {FORMAT}): {0}")]
     Format(String),
 }
 
@@ -104,7 +104,7 @@ impl State {
         let header = match records.next()? {
             Some(Kind::Header(header)) if header.format == FORMAT => header,
             Some(Kind::Header(header)) => {
-                return Err(SnapshotError::Format(format!("it has format {}", header.format)));
+                return Err(SnapshotError::Format(format!("found format {}", header.format)));
             }
             _ => return Err(SnapshotError::Format("the first record is not a header".into())),
         };
@@ -115,7 +115,7 @@ impl State {
         };
         while let Some(kind) = records.next()? {
             match kind {
-                Kind::Header(_) => return Err(SnapshotError::Format("it has a second header".into())),
+                Kind::Header(_) => return Err(SnapshotError::Format("duplicate header".into())),
                 Kind::TaskSpec(shared) => {
                     let spec = Arc::new(shared.spec.unwrap_or_default());
                     state.insert_spec(ServiceId::new(&shared.service_id), shared.version, spec);

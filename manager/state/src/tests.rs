@@ -389,5 +389,5 @@ fn damaged_snapshots_are_refused() {
     }
     assert!(decode(&[0xff; 16]).unwrap_err().contains("the maximum is"));
     let twice: Vec<u8> = bytes.iter().chain(&bytes).copied().collect();
-    assert!(decode(&twice).unwrap_err().contains("second header"));
+    assert!(decode(&twice).unwrap_err().contains("duplicate header"));
 }

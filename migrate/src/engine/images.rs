@@ -82,7 +82,7 @@ impl Engine {
             let cache_id = layer.join("cache-id");
             let name = String::from_utf8_lossy(&file::read(&cache_id, MAX_LINE)?).trim().to_owned();
             if name.is_empty() || name.contains(['/', '.']) {
-                return Err(Error::damaged(&cache_id, "it does not have the name of a directory"));
+                return Err(Error::damaged(&cache_id, "the file does not contain a valid directory name"));
             }
             let files = self.root().join("overlay2").join(name).join("diff");
             layers.push(Layer { diff_id, files, parts: layer.join("tar-split.json.gz") });

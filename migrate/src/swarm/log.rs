@@ -33,7 +33,7 @@ enum Damage {
     Encoding(#[from] prost::DecodeError),
     #[error("the checksum does not match")]
     Checksum,
-    #[error("it does not follow the file before")]
+    #[error("entries are missing between this Raft log file and the previous one")]
     Gap,
     #[error("the record at byte {0} is incomplete")]
     Incomplete(usize),

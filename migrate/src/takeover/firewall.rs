@@ -43,7 +43,7 @@ pub fn remove_firewall(bridges: &[String]) -> Result<Firewall> {
 
 fn restore(family: &str, script: &str) -> Result<()> {
     let failed = |why: &dyn std::fmt::Display| {
-        Error::Unsupported(format!("Docker's firewall rules can't be removed: {family}-restore: {why}"))
+        Error::Unsupported(format!("failed to remove Docker's firewall rules: {family}-restore: {why}"))
     };
     let mut command = Command::new(format!("{family}-restore"));
     let command = command.arg("--noflush").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());

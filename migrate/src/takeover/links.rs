@@ -17,8 +17,9 @@ use crate::{Error, Result};
 /// # Errors
 /// The kernel refuses a removal.
 pub async fn remove_links(engine: &Engine, networks: &[Network], runtime_dir: &Path) -> Result<Vec<String>> {
-    let failed =
-        |error: &dyn std::fmt::Display| Error::Unsupported(format!("a link of Docker can't be removed: {error}"));
+    let failed = |error: &dyn std::fmt::Display| {
+        Error::Unsupported(format!("failed to remove one of Docker's network interfaces: {error}"))
+    };
     let kernel = Handle::here().map_err(|error| failed(&error))?;
     let bridges: Vec<String> =
         networks.iter().filter(|network| network.driver == "bridge").map(Network::bridge).collect();

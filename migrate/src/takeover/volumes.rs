@@ -18,7 +18,7 @@ pub fn move_volume(from: &Path, to: &Path, copy: bool) -> Result<()> {
     if has_content(to) {
         return Err(Error::Unsupported(
             Hinted::new(
-                format!("Skep has a volume of this name with content, in {}", to.display()),
+                format!("Skep already has a non-empty volume with the same name, in {}", to.display()),
                 "save what you need of it, remove it with `skep volume rm`, \
              and repeat the command",
             )

@@ -346,7 +346,7 @@ impl Filter {
     fn check(&self) -> Result<()> {
         let addresses = [self.original.source, self.original.destination, self.reply.source, self.reply.destination];
         if addresses.iter().flatten().any(|address| address.is_ipv6() != self.v6) {
-            return Err(Error::BadFilter("an address has another family than the filter"));
+            return Err(Error::BadFilter("the filter mixes IPv4 and IPv6"));
         }
         let ports = [
             self.original.source_port,

@@ -225,7 +225,7 @@ pub(crate) enum Error {
     TimedOut,
     #[error("{}{}", std::io::Error::from(*.0), .1.as_deref().map(|t| format!(" ({t})")).unwrap_or_default())]
     Refused(Errno, Option<String>),
-    #[error("the table changed while it was read")]
+    #[error("the kernel's network configuration changed while Skep was reading it")]
     Interrupted,
 }
 

@@ -26,13 +26,13 @@ const NSFS_MAGIC: u64 = 0x6e73_6673;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A namespace is already pinned at this path.
-    #[error("{0}: a network namespace is already pinned here; delete it first or open it")]
+    #[error("a network namespace is already mounted at {0}")]
     AlreadyExists(PathBuf),
     /// The path does not exist.
-    #[error("{0}: no network namespace is pinned here")]
+    #[error("no network namespace is mounted at {0}")]
     NotFound(PathBuf),
     /// The path exists, but is not a network namespace. For example, the file of a pinned namespace after a reboot.
-    #[error("{0}: not a network namespace; remove the file if it is a stale pin")]
+    #[error("{0}: not a network namespace; remove the file if it is left over from before a reboot")]
     NotANamespace(PathBuf),
     /// The kernel parameter does not belong to a network namespace.
     #[error("kernel parameter {0:?}: expected a path below net/, such as net/ipv4/ip_forward")]

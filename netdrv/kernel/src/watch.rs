@@ -52,7 +52,7 @@ const EVENTS_PER_CALL: usize = 64;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A socket or the epoll descriptor failed.
-    #[error("watch a network namespace: {what}: {source}; changes are found by the periodic check only")]
+    #[error("failed to watch a network namespace: {what}: {source}; using periodic checks instead")]
     Socket {
         /// The step.
         what: &'static str,

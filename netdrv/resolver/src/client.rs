@@ -26,7 +26,10 @@ const MAX_LISTENERS: usize = 1 << 17;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A socket could not be opened inside the sandbox.
-    #[error("sandbox {sandbox}: {source}; is something else bound to {DNS_ADDRESS}:{DNS_PORT} in there?")]
+    #[error(
+        "network namespace {sandbox}: {source}; check whether a program in the container listens on \
+        {DNS_ADDRESS}:{DNS_PORT}"
+    )]
     Socket {
         /// The sandbox.
         sandbox: String,
@@ -42,13 +45,13 @@ pub enum Error {
         source: io::Error,
     },
     /// The process does not start.
-    #[error("its process can't be started: {0}")]
+    #[error("failed to start the helper process: {0}")]
     Start(#[source] io::Error),
     /// The connection to the process failed.
-    #[error("its process is not responding: {0}")]
+    #[error("the helper process is not responding: {0}")]
     Silent(#[source] io::Error),
     /// The process can't carry out a request.
-    #[error("its process failed: {0}")]
+    #[error("the helper process failed: {0}")]
     Refused(String),
 }
 
@@ -193,7 +196,7 @@ impl Client {
     /// The new process does not start or does not answer.
     pub async fn restart(&mut self) -> Result<(), Error> {
         if !self.listeners.is_empty() {
-            tracing::warn!(process = self.role.command(), "a process has ended; starting another one");
+            tracing::warn!(process = self.role.command(), "a network helper process exited; restarting it");
         }
         self.discard_current().await;
         self.sync().await
@@ -231,7 +234,10 @@ impl Client {
             match process.list().await {
                 Ok(listed) => self.listeners.extend(listed.into_iter().map(|found| (found.key.id.clone(), found))),
                 Err(error) => {
-                    tracing::warn!(process = self.role.command(), %error, "the process of an earlier daemon is replaced");
+                    tracing::warn!(
+                        process = self.role.command(), %error,
+                        "failed to reuse a network helper process after the daemon restarted; replacing the process"
+                    );
                     process.child.kill().await;
                     let _ = fs::remove_file(self.directory.join(&process.child.name));
                     continue;

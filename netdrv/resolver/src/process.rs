@@ -65,7 +65,7 @@ pub fn run(role: Role, directory: &Path) -> io::Result<()> {
     })?;
     let opened = File::open(directory)?;
     if let Err(error) = drop_privileges(&listener, directory, NOBODY).and_then(|()| forbid_children()) {
-        return runtime()?.block_on(refuse(listener, format!("it can't give up its privileges: {error}")));
+        return runtime()?.block_on(refuse(listener, format!("failed to drop privileges: {error}")));
     }
     serve_daemons(listener, &opened)
 }

@@ -154,7 +154,7 @@ async fn load(node: &Namespace, changes: Vec<Change>) -> Result<()> {
     if let Err(error) = attempt.await {
         for Change { path, old, .. } in changes.into_iter().rev() {
             if let Err(error) = write(path, old).await {
-                tracing::error!(%error, "a file of firewalld can't be restored");
+                tracing::error!(%error, "failed to restore a firewalld configuration file");
             }
         }
         return Err(error);

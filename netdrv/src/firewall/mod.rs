@@ -86,7 +86,11 @@ impl Firewall {
         obstacle: watch::Sender<Option<Obstacle>>,
     ) {
         let watcher = Watcher::new().and_then(|mut watcher| watcher.add(&self.node, false).map(|_| watcher));
-        let mut watcher = watcher.inspect_err(|error| tracing::warn!(%error, "no notifications of the kernel")).ok();
+        let mut watcher = watcher
+            .inspect_err(
+                |error| tracing::warn!(%error, "can't subscribe to kernel network events; using periodic checks"),
+            )
+            .ok();
         loop {
             let latest = desired.borrow_and_update().clone();
             status.mark_unchanged();
@@ -166,7 +170,7 @@ impl Firewall {
         };
         let retry = self.failure.take().map_or(RETRY.0, |(_, _, retry)| RETRY.1.min(retry * 2));
         self.failure = result.err().map(|error| {
-            tracing::warn!(%error, "firewalld can't be changed; trying again");
+            tracing::warn!(%error, "failed to configure firewalld; trying again");
             (error.to_string(), Instant::now(), retry)
         });
     }

@@ -47,7 +47,10 @@ impl Reconciler {
         let (later, now): (Vec<_>, Vec<_>) = pending.into_iter().partition(|flush| flush.unanswered);
         self.flushes.postpone(later);
         for (flush, error) in apply::flush(&self.open_namespaces, now).await {
-            tracing::warn!(namespace = %flush.namespace, %error, "tracked connections not flushed; trying again");
+            tracing::warn!(
+                namespace = %flush.namespace, %error,
+                "failed to delete stale conntrack entries; trying again"
+            );
             self.flushes.failed.push(flush);
         }
         let excess = self.flushes.failed.len().saturating_sub(MAX_FLUSHES);
@@ -69,7 +72,10 @@ impl Reconciler {
         let due: Vec<_> = self.flushes.later.drain(..due).map(|(_, flush)| flush).collect();
         let failed = apply::flush(&self.open_namespaces, due).await;
         for (flush, error) in &failed {
-            tracing::warn!(namespace = %flush.namespace, %error, "unanswered connections not flushed; trying again");
+            tracing::warn!(
+                namespace = %flush.namespace, %error,
+                "failed to delete the conntrack entries of unanswered connections; trying again"
+            );
         }
         self.flushes.postpone(failed.into_iter().map(|(flush, _)| flush));
     }

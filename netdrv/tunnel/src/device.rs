@@ -65,7 +65,7 @@ pub(crate) async fn start(namespace: &Namespace, own: &Own) -> Result<Arc<Device
 
 /// Creates the link in the tunnel's namespace.
 async fn create_link(namespace: &Namespace, own: &Own) -> Result<Tap> {
-    let link = Tap::create(namespace, LINK).context("load the kernel module tun")?;
+    let link = Tap::create(namespace, LINK).context("failed to load the kernel module tun")?;
     // Without ARP, the kernel uses the link's own Ethernet address for all destinations.
     let settings = LinkUnspec::new_with_name(LINK).address(Tap::MAC.0.to_vec()).arp(false);
     configure_link(namespace, settings, own).await?;
@@ -85,7 +85,7 @@ pub(crate) async fn configure_link(
             .set(settings.mtu(own.mtu.into()).up().build())
             .execute()
             .await
-            .context("set the tunnel's link up")?;
+            .context("failed to set the tunnel's link up")?;
 
         let mut address = handle.address().add_ip(index, own.address, if own.address.is_ipv4() { 32 } else { 128 });
         let mut route = if own.address.is_ipv4() {
@@ -95,14 +95,17 @@ pub(crate) async fn configure_link(
             address.message_mut().header.flags = AddressHeaderFlags::NoDad;
             RouteMessageBuilder::<Ipv6Addr>::new_static().output_interface(index).build()
         };
-        address.execute().await.with_context(|| format!("add address {} to the tunnel's link", own.address))?;
+        address
+            .execute()
+            .await
+            .with_context(|| format!("failed to add address {} to the tunnel's link", own.address))?;
         // The kernel takes the first address as the source of connections.
         if let Some(probe) = probe_address(own.address) {
             let added = handle.address().add_ip(index, probe.into(), 32).execute().await;
-            added.with_context(|| format!("add address {probe} to the tunnel's link"))?;
+            added.with_context(|| format!("failed to add address {probe} to the tunnel's link"))?;
         }
         route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::AdvMss(MAX_SEGMENT)]));
-        handle.route().add(route).execute().await.context("add the default route to the tunnel's link")
+        handle.route().add(route).execute().await.context("failed to add the default route to the tunnel's link")
     })
     .await
 }

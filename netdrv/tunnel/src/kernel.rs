@@ -44,14 +44,16 @@ impl Kernel {
             let _context = runtime.enter();
             genetlink::new_connection()
         })?;
-        let (connection, netlink, _) = opened.context("open the netlink socket for WireGuard")?;
+        let (connection, netlink, _) = opened.context("failed to open the netlink socket for WireGuard")?;
         let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
         let kernel = Self { namespace: namespace.clone(), netlink, _connection };
         // The link of an earlier process that was killed still exists.
         kernel.remove().await?;
         let link = LinkWireguard::new(LINK).setns_by_fd(namespace.as_fd().as_raw_fd()).build();
-        rtnl::connect(None, async |handle| handle.link().add(link).execute().await.context("add the WireGuard link"))
-            .await?;
+        rtnl::connect(None, async |handle| {
+            handle.link().add(link).execute().await.context("failed to add the WireGuard link")
+        })
+        .await?;
         let started = async {
             let key = WireguardAttribute::PrivateKey(own.key.secret().to_bytes());
             kernel.request(WireguardCmd::SetDevice, vec![key, WireguardAttribute::ListenPort(own.port)]).await?;

@@ -30,7 +30,8 @@ impl Key {
     /// # Errors
     /// A file that can't be read or written.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let parse = |content: &[u8]| content.try_into().map(Self).map_err(|_| "it has another length".to_owned());
+        let parse =
+            |content: &[u8]| content.try_into().map(Self).map_err(|_| "the key has the wrong length".to_owned());
         match record::read(path, parse) {
             Ok(Some(key)) => Ok(key),
             Err(error) if error.kind() != io::ErrorKind::InvalidData => Err(error),

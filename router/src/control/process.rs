@@ -67,7 +67,7 @@ fn serve(listener: StdListener, directory: &File, server: io::Result<HttpServer>
 async fn refuse(listener: &UnixListener, error: &io::Error) -> io::Result<()> {
     let mut connection = Connection(listener.accept().await?.0);
     connection.receive::<Order>(MAX_ORDER).await?;
-    let failure = Some(format!("it can't give up its privileges and start its threads: {error}"));
+    let failure = Some(format!("failed to drop privileges and start threads: {error}"));
     connection.send(&Answer { failure, ..Answer::default() }, &[]).await
 }
 

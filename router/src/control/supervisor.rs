@@ -121,7 +121,7 @@ pub async fn supervise(places: Places, mut wanted: watch::Receiver<Wanted>, stat
                 interval = COMPARISON_INTERVAL;
             }
             if now.problem.is_some() && now.problem != status.borrow().problem {
-                tracing::warn!(problem = now.problem, "the router does not serve; trying again");
+                tracing::warn!(problem = now.problem, "the HTTP router is not serving requests; retrying");
             }
             status.send_if_modified(|known| std::mem::replace(known, now) != *known);
         }
@@ -248,7 +248,10 @@ impl Supervisor {
             let running = self.others.swap_remove(index);
             match self.make_current(running, config).await {
                 Ok(()) => return Ok(()),
-                Err(error) => tracing::warn!(%error, "the router is started again"),
+                Err(error) => tracing::warn!(
+                    %error,
+                    "failed to reuse the running HTTP router process; starting a new one"
+                ),
             }
         }
         let Places { directory, host, traffic, .. } = &self.places;
@@ -394,7 +397,10 @@ impl RouterProcess {
         let (answer, fds) =
             timeout(RESPONSE_TIMEOUT, exchange).await.map_err(io::Error::from).flatten().map_err(Error::Silent)?;
         if !answer.unusable.is_empty() {
-            tracing::error!(names = ?answer.unusable, "the router can't use the certificates of these names");
+            tracing::error!(
+                names = ?answer.unusable,
+                "the HTTP router failed to load the TLS certificates for these host names"
+            );
         }
         (self.busy, self.verification) = (answer.busy, answer.verification);
         // The first answer has all requests of the time without a daemon, which would look like a peak.

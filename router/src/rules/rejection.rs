@@ -11,7 +11,7 @@ pub(crate) enum Rejection {
     Host,
     #[error("The path is invalid or ambiguous.")]
     Path,
-    #[error("The request asks for an invalid change of the protocol.")]
+    #[error("The request asks for an invalid protocol upgrade.")]
     Upgrade,
     #[error("A user name and a password are required.")]
     Password,

@@ -56,7 +56,7 @@ impl Passwords {
             }
         })?;
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &ring::rand::SystemRandom::new());
-        let key = key.map_err(|_| io::Error::other("the kernel gives no random numbers"))?;
+        let key = key.map_err(|_| io::Error::other("failed to get random numbers from the kernel"))?;
         let queues = std::array::from_fn(|_| Arc::default());
         Ok(Self { checks, queues, spread: RandomState::new(), key, correct: parking_lot::Mutex::default() })
     }

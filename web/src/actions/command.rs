@@ -86,7 +86,7 @@ async fn work(
     match exit_code {
         Some(0) => Ok("The command exited with code 0.".to_owned()),
         Some(code) => Err(Error::Refused(format!("the command exited with code {code}"))),
-        None => Err(Error::Refused("the connection to the command was lost, and its task was stopped".to_owned())),
+        None => Err(Error::Refused("the command was stopped because the connection to it was lost".to_owned())),
     }
 }
 

@@ -92,7 +92,7 @@ pub(super) async fn of(client: &Client, operations: &Operations, action: &Action
 async fn scale(client: &Client, service: &str) -> Result<Question> {
     let mut spec = client.services().get(service).await?.spec;
     let Mode::Replicated { replicas } = spec.mode() else {
-        return Err(Error::Refused(format!("service {service} has no number of replicas")));
+        return Err(Error::Refused(format!("can't scale service {service}: it is not a replicated service")));
     };
     Ok(Question {
         title: format!("Scale {service}"),
@@ -113,7 +113,7 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
         None => service.previous_spec,
     };
     let wanted =
-        wanted.ok_or_else(|| Error::Refused(format!("service {name} does not have this revision any more")))?;
+        wanted.ok_or_else(|| Error::Refused(format!("the selected revision of service {name} no longer exists")))?;
     let revision = history
         .iter()
         .find(|revision| to.map_or(revision.spec.as_ref() == Some(&wanted), |to| revision.revision == to));

@@ -78,7 +78,7 @@ fn with_cookie(value: &str, location: &str) -> Response {
 }
 
 async fn check(client: &Client, request: Request) -> Result<TokenText> {
-    let malformed = || Error::Refused("this is not a token".to_owned());
+    let malformed = || Error::Refused("the login token is malformed".to_owned());
     let body = to_bytes(request.into_body(), MAX_FORM_BYTES).await.map_err(|_| malformed())?;
     let field = form_urlencoded::parse(&body).find(|(name, _)| name == "token");
     let token = field.and_then(|(_, value)| TokenText::parse(value.trim())).ok_or_else(malformed)?;

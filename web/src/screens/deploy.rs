@@ -57,7 +57,7 @@ async fn stored_project(client: &Client, name: &str) -> Result<(StackSettings, M
     let (settings, stack) = tokio::try_join!(client.stacks().settings(name), client.stacks().get(name))?;
     if settings.project.is_empty() {
         return Err(Error::Refused(format!(
-            "stack {name} was deployed from Git or a terminal, so its files are there"
+            "can't edit the files of stack {name} in the dashboard: the stack was deployed from Git or a terminal"
         )));
     }
     let number = settings.project_revision;

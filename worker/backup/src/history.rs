@@ -123,7 +123,10 @@ impl Histories {
             let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
             match record::read(&path, record::json) {
                 Ok(history) => drop(all.insert(name.to_owned(), history.unwrap_or_default())),
-                Err(error) => tracing::warn!(volume = name, %error, "the results of the volume's backups are lost"),
+                Err(error) => tracing::warn!(
+                    volume = name, %error,
+                    "failed to read the volume's backup history; the backups themselves are not affected"
+                ),
             }
         }
         Ok(Self { dir: dir.to_owned(), all: Mutex::new(all) })
@@ -150,7 +153,7 @@ impl Histories {
         self.all.lock().retain(|volume, _| {
             let keep = exists(volume);
             if !keep && let Err(error) = std::fs::remove_file(self.dir.join(volume)) {
-                tracing::warn!(volume, %error, "the results of the volume's backups can't be removed");
+                tracing::warn!(volume, %error, "failed to remove the volume's backup history");
             }
             keep
         });

@@ -31,7 +31,7 @@ pub(crate) fn write(content: &mut dyn Read, path: &Path) -> io::Result<u64> {
 pub(crate) fn store_dump(output: &mut dyn Read, volume: &Path, into: &Path) -> io::Result<()> {
     let (path, top) = (into.join(DUMP), fs::metadata(volume)?);
     if write(output, &path)? == 0 {
-        return Err(io::Error::other("it has written nothing to its standard output"));
+        return Err(io::Error::other("the command wrote nothing to standard output"));
     }
     chown(path, Some(top.uid()), Some(top.gid()))
 }
@@ -42,14 +42,17 @@ pub(crate) fn store_archive(output: &mut dyn Read, volume: &Path, into: &Path) -
     skep_image::extract_files(output, File::open(into)?.into(), Owners::default(), false, &limits).map_err(
         |error| {
             io::Error::other(format!(
-                "its output can't be unpacked as a tar archive: {}",
+                "failed to unpack the command's output as a tar archive: {}",
                 skep_common::error_chain(&error)
             ))
         },
     )?;
     // After a restore, the database would not find its files, and begin with empty ones.
     if !fs::read_dir(into)?.flatten().any(|entry| volume.join(entry.file_name()).symlink_metadata().is_ok()) {
-        return Err(io::Error::other("its archive has none of the names at the top of the volume"));
+        return Err(io::Error::other(
+            "the backup command's tar archive does not match the volume: they have no \
+            top-level file or directory in common",
+        ));
     }
     let top = fs::metadata(volume)?;
     chown(into, Some(top.uid()), Some(top.gid()))?;

@@ -74,8 +74,11 @@ impl Outgoing {
     /// The file does not exist.
     pub fn open(&self, number: u32) -> io::Result<File> {
         let path = usize::try_from(number).ok().and_then(|number| self.paths.get(number));
-        let path =
-            path.ok_or_else(|| io::Error::other(format!("the client asks for a file that was not listed: {number}")))?;
+        let path = path.ok_or_else(|| {
+            io::Error::other(format!(
+                "the client requested file number {number}, which is not part of the build output"
+            ))
+        })?;
         Ok(File::from(self.root.open(path, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK)?))
     }
 }

@@ -16,11 +16,11 @@ pub enum StepError {
     Pattern(#[from] InvalidPattern),
     #[error(transparent)]
     Budget(#[from] skep_budget::Overrun),
-    #[error("the work was aborted: {0}")]
+    #[error("the build step was aborted: {0}")]
     Aborted(tokio::task::JoinError),
-    #[error("the layers can't be mounted: {0}")]
+    #[error("failed to mount the image layers: {0}")]
     Mount(io::Error),
-    #[error("{0} needs a file system")]
+    #[error("internal error: {0} ran without the build stage's file system")]
     NeedsFiles(&'static str),
     #[error("invalid containerPort: {0}: use a port from 1 to 65535 or a range, with /tcp, /udp or /sctp")]
     Port(String),
@@ -40,7 +40,7 @@ pub enum StepError {
     BinarySecret(String),
     #[error("no SSH key {0:?} forwarded from the client")]
     NoSshKey(String),
-    #[error("the script {name} can't be written: {error}")]
+    #[error("failed to write the script {name}: {error}")]
     Script { name: String, error: io::Error },
     #[error("the name of the script {0} has a slash: use a word such as EOF")]
     ScriptName(String),

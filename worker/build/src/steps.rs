@@ -163,7 +163,7 @@ impl Context {
             std::mem::take(&mut copy.sources).into_iter().partition::<Vec<_>, _>(|source| is_url(source));
         if copy.checksum.is_some() && urls.is_empty() {
             return Err(Error::Invalid(
-                "--checksum is for files from an address, not for those of the context".to_owned(),
+                "--checksum works only with URL sources, not with files from the build context".to_owned(),
             ));
         }
         copy.sources = others;

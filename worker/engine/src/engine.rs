@@ -173,7 +173,10 @@ impl Engine {
         self.containers.0.jobs.stop.cancel();
         self.containers.0.jobs.tasks.close();
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.containers.0.jobs.tasks.wait()).await.is_err() {
-            tracing::warn!(tasks = self.containers.0.jobs.tasks.len(), "supervisors of containers did not end in time");
+            tracing::warn!(
+                tasks = self.containers.0.jobs.tasks.len(),
+                "timed out while waiting for container supervisors to stop"
+            );
         }
         self.networks.node.stop().await;
     }

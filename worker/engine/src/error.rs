@@ -37,7 +37,7 @@ pub enum Error {
     #[error("{0}")]
     Unavailable(String),
     /// The container is in the wanted state already.
-    #[error("container {0} is in that state already")]
+    #[error("container {0} is already in the requested state")]
     Unchanged(String),
     /// Something failed.
     #[error("{0}")]

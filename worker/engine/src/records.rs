@@ -58,13 +58,19 @@ impl<T: Message + Default> Records<T> {
             match record::read_either(&path, &copies.join(&name), parse) {
                 Ok(Some(found)) => {
                     if let Some(error) = found.damage {
-                        tracing::warn!(file = %path.display(), %error, "damaged record replaced by its copy");
+                        tracing::warn!(
+                            file = %path.display(), %error,
+                            "a metadata file was damaged; using its backup copy"
+                        );
                     }
                     stored.found.push(found.value);
                 }
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::error!(file = %path.display(), %error, "the record and its copy are damaged");
+                    tracing::error!(
+                        file = %path.display(), %error,
+                        "a metadata file and its backup copy are both damaged"
+                    );
                     stored.lost.push(name);
                 }
             }

@@ -78,7 +78,7 @@ impl Facts {
             _ if exit.error.is_some() => self,
             // As after a power failure, the task counts as lost, and its successor has no restart delay.
             Reboot::WithManager | Reboot::WithoutManager => {
-                let error = Some("the shutdown of its machine has stopped the container".to_owned());
+                let error = Some("the container was stopped by a host shutdown".to_owned());
                 Self { container: Container::Exited(Exit { code: 255, error, ..exit.clone() }), ..self }
             }
         }

@@ -110,7 +110,7 @@ impl Policy {
         if exit.code != 0 || self.condition != Condition::OnFailure {
             return exit;
         }
-        let error = "a user or the shutdown of its machine has stopped the container".to_owned();
+        let error = "the container was stopped by a user or a host shutdown".to_owned();
         Exit { code: 255, error: Some(error), ..exit }
     }
 

@@ -199,7 +199,7 @@ impl Session {
             }
             used.clone_from(&current);
         }
-        Err(self.invalid("it refuses its own token".to_owned()))
+        Err(self.invalid("it rejected the token that it issued".to_owned()))
     }
 
     /// The `Authorization` header. Authenticates before the first request that needs it.
@@ -285,7 +285,7 @@ impl Session {
         // answer as the token.
         if url.scheme() != "https" && self.endpoint.verify {
             return Err(self.invalid(format!(
-                "its token service {realm} has no TLS; only an insecure registry may have such a one"
+                "its token service {realm} does not use HTTPS, which is allowed only for insecure registries"
             )));
         }
         let user = &self.credentials;

@@ -139,7 +139,7 @@ impl Session {
         let response = self.request_manifest(&Method::GET, name, digest.as_str()).await?;
         let document = self.document(response).await?;
         if Digest::of(&document) != *digest {
-            return Err(self.invalid(format!("the manifest {digest} has other content")));
+            return Err(self.invalid(format!("the manifest does not match its digest {digest}")));
         }
         let images = serde_json::from_slice::<Index>(&document).map(|index| index.manifests).unwrap_or_default();
         Ok(if images.is_empty() || document.len() > MAX_INDEX_BYTES {

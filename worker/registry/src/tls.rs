@@ -82,7 +82,7 @@ fn cannot_read(path: &Path, error: &io::Error) -> io::Error {
 fn read(file: &Path) -> io::Result<Vec<u8>> {
     let size = fs::metadata(file).map_err(|error| cannot_read(file, &error))?.len();
     if size > MAX_FILE {
-        return Err(io::Error::other(format!("{} is larger than a certificate", file.display())));
+        return Err(io::Error::other(format!("{} is too large for a certificate file", file.display())));
     }
     fs::read(file).map_err(|error| cannot_read(file, &error))
 }

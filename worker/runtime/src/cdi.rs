@@ -30,7 +30,7 @@ pub enum Error {
         directories: String,
     },
     /// A file can't be read.
-    #[error("the description of devices {path} can't be read: {why}")]
+    #[error("failed to read the CDI device specification {path}: {why}")]
     File {
         /// Path of the file.
         path: PathBuf,

@@ -170,7 +170,10 @@ impl Dirs {
         let found = record::read_either(&path, &self.run.join(RECORD), record::json::<Record>)?;
         Ok(found.map(|found| {
             if let Some(error) = found.damage {
-                tracing::warn!(file = %path.display(), %error, "damaged record replaced by its copy");
+                tracing::warn!(
+                    file = %path.display(), %error,
+                    "the container's metadata file was damaged; using its backup copy"
+                );
             }
             found.value
         }))

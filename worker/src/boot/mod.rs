@@ -70,7 +70,11 @@ async fn restore(worker: &WorkerState, path: PathBuf, node_id: OwnedNodeId) {
     }
     let run_tasks = async {
         let tasks = restored.tasks().count();
-        tracing::warn!(tasks, ?waiting, "no manager is reachable after the boot; starting the stored tasks");
+        tracing::warn!(
+            tasks,
+            ?waiting,
+            "no manager is reachable after the reboot; starting the tasks that this node ran before"
+        );
         *worker.waiting.lock() = waiting;
         let update = |remote: &RemoteTasks| assign(worker, select::with_remote_tasks(&restored, &own_id, remote));
         remote_tasks::follow(worker.connector.as_ref(), select::remote_nodes(&restored, &own_id), update).await;
@@ -80,7 +84,7 @@ async fn restore(worker: &WorkerState, path: PathBuf, node_id: OwnedNodeId) {
         () = wait_until_shut_out(worker) => {}
         () = run_tasks => {}
     }
-    tracing::warn!("the managers refuse this node, or its certificate has expired; its stored tasks may not run");
+    tracing::warn!("stopping the stored tasks: the managers reject this node, or its certificate expired");
     worker.waiting.lock().clear();
     // An earlier daemon may have started them, so they are also assigned if this one has not.
     assign(worker, select::to_stop(&restored));
@@ -120,7 +124,8 @@ fn store(worker: &WorkerState, path: &Path, keeps_secrets: bool, stored: Option<
             Ok(()) if autolock() == current.node().map(|node| node.autolock) => return Some(content),
             Ok(()) => {}
             Err(error) => {
-                tracing::warn!(%error, file = %path.display(), "after a reboot, tasks will wait for a manager")
+                tracing::warn!(%error, file = %path.display(), "failed to save this node's boot state; after a \
+                    reboot, tasks won't start until a manager is reachable")
             }
         }
     }

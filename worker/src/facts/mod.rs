@@ -100,7 +100,7 @@ impl Facts {
             if faults.is_empty() {
                 tracing::info!(?source, "a fault of this node has ended");
             } else {
-                tracing::warn!(?faults, "this node has a fault");
+                tracing::warn!(?faults, "detected a problem on this node");
             }
             *known = faults;
             collected.revision += 1;
@@ -162,7 +162,7 @@ impl UnsentFacts {
         // A manager would refuse the whole report, and the node would lose its session.
         let (bytes, limit) = (facts.encoded_len(), skep_proto::MAX_FACTS_BYTES);
         if bytes > limit {
-            tracing::error!(bytes, limit, "the facts of this node are too large to be reported; this is a bug");
+            tracing::error!(bytes, limit, "this node's status report is too large to send; this is a bug");
             return None;
         }
         self.unconfirmed = Some((collected.revision, CONFIRMATION_DELAY));

@@ -47,7 +47,7 @@ impl HookRun {
             loop {
                 let error = run(&program, address).await.err();
                 if let Some(error) = &error {
-                    tracing::warn!(program = %program.display(), %error, "the hook of the floating IP failed");
+                    tracing::warn!(program = %program.display(), %error, "the floating IP hook script failed");
                 }
                 sender.send_modify(|results| {
                     results.has_succeeded |= error.is_none();

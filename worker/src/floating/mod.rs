@@ -277,7 +277,12 @@ impl Candidate<'_> {
         }
         match link.remove().await {
             Ok(()) => self.votes.release(floating),
-            Err(error) => tracing::warn!(%address, %error, "the floating IP stays until it expires"),
+            Err(error) => {
+                tracing::warn!(
+                    %address, %error,
+                    "failed to remove the floating IP from the network interface; it stays until its lifetime expires"
+                )
+            }
         }
     }
 

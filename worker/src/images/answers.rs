@@ -86,7 +86,7 @@ pub(super) async fn documents(channel: Channel, wanted: &WantedImage) -> Result<
 /// takes does not count.
 pub(super) fn blob(pieces: Streaming<BlobPiece>) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     stream::try_unfold((pieces, INITIAL_WAIT), |(mut pieces, left)| async move {
-        let (began, slow) = (Instant::now(), || Status::deadline_exceeded("it sends the image too slowly"));
+        let (began, slow) = (Instant::now(), || Status::deadline_exceeded("the node sent the image too slowly"));
         let piece = tokio::time::timeout(left, pieces.message()).await.map_err(|_| slow())??;
         let Some(BlobPiece { data }) = piece else { return Ok(None) };
         if data.is_empty() {

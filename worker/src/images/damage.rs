@@ -36,7 +36,7 @@ pub(crate) async fn watch(images: Arc<Images>, facts: Facts, assigned: watch::Re
             let used = images_of_tasks(&assigned.borrow());
             for (pinned, auth) in used {
                 if let Err(error) = Box::pin(repair(&images, &pinned, &auth)).await {
-                    tracing::warn!(image = pinned, %error, "a damaged image can't be pulled again");
+                    tracing::warn!(image = pinned, %error, "failed to pull a damaged image again");
                 }
             }
         }

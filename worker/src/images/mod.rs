@@ -184,7 +184,7 @@ impl Images {
     /// Asks a manager which of these digests and names of images the swarm uses.
     pub(crate) async fn used(&self, references: &[String]) -> Result<BTreeSet<String>, Status> {
         let mut manager =
-            self.manager().ok_or_else(|| Status::unavailable("this node has no session with a manager"))?;
+            self.manager().ok_or_else(|| Status::unavailable("this node is not connected to a manager"))?;
         let mut used = BTreeSet::new();
         for part in references.chunks(REFERENCES_PER_CALL) {
             let answer = manager.find_used_images(ImageReferences { references: part.to_vec() });
@@ -284,7 +284,7 @@ impl Images {
     /// Asks a manager whether another node may get an image.
     pub(crate) async fn authorize(&self, node_id: &NodeId, digest: &str) -> Result<(), Status> {
         let mut manager =
-            self.manager().ok_or_else(|| Status::unavailable("this node has no session with a manager"))?;
+            self.manager().ok_or_else(|| Status::unavailable("this node is not connected to a manager"))?;
         let request = AuthorizeImageRequest { digest: digest.to_owned(), node_id: node_id.to_string() };
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, manager.authorize_image(request)).await;
         answer.map_err(|_| Status::unavailable("the manager is unreachable"))?.map(drop)

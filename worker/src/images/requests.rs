@@ -56,7 +56,7 @@ pub(crate) async fn answer(images: Arc<Images>, mut assigned: watch::Receiver<Ar
 async fn fetch(images: Arc<Images>, request: ImageRequest) -> ImageAnswer {
     for image in &request.images {
         if let Err(error) = Box::pin(images.ensure(image)).await {
-            tracing::warn!(image = image.image, %error, "the image of a deployment is not available");
+            tracing::warn!(image = image.image, %error, "failed to fetch an image that a deployment needs");
             return ImageAnswer { request_id: request.id.clone(), error: error.explain(&image.image) };
         }
     }
@@ -95,5 +95,12 @@ fn copies(assignments: &Assignments) -> &[String] {
 /// Returns whether the node has the image now.
 async fn copy(images: Arc<Images>, name: String) -> bool {
     let copied = Box::pin(images.keep_copy(&name)).await;
-    copied.inspect_err(|error| tracing::warn!(image = name, %error, "this node can't keep a copy of the image")).is_ok()
+    copied
+        .inspect_err(|error| {
+            tracing::warn!(
+                image = name, %error,
+                "failed to store a copy of the image on this node"
+            )
+        })
+        .is_ok()
 }

@@ -156,7 +156,8 @@ impl Moves {
             results.extend(orders.retire.iter().map(|name| volumes.retire(name)));
             results.into_iter().collect::<skep_engine::Result<()>>()
         });
-        let released = released.await.inspect_err(|error| tracing::warn!(%error, "the end of a move is repeated"));
+        let released =
+            released.await.inspect_err(|error| tracing::warn!(%error, "cleanup after a volume move failed; retrying"));
         self.report_frozen();
         self.has_garbage.notify_one();
         is_prepared && released.is_ok()
@@ -227,7 +228,7 @@ impl Moves {
 
     fn report_error(&self, id: &str, error: &dyn std::error::Error) {
         let error = describe(error);
-        tracing::warn!(id, error, "a step of a move has failed");
+        tracing::warn!(id, error, "a step of a volume move failed");
         self.report(id, |report| report.error = error);
     }
 }

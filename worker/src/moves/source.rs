@@ -29,10 +29,11 @@ impl Moves {
         mut requests: Streaming<CopyVolumeRequest>,
     ) -> Result<(mpsc::Receiver<Result<TreePiece, Status>>, impl Future<Output = ()>), Status> {
         let first = timeout(REQUEST_TIMEOUT, requests.message()).await.unwrap_or(Ok(None))?;
-        let first = first.ok_or_else(|| Status::invalid_argument("the call names no volume"))?;
+        let first = first
+            .ok_or_else(|| Status::invalid_argument("the request for the volume's data is missing or timed out"))?;
         let mut orders = self.orders.subscribe();
         if order_for(&orders.borrow(), &caller, &first).is_none() {
-            return Err(Status::permission_denied(format!("no such volume moves to node {caller}")));
+            return Err(Status::permission_denied(format!("no move of this volume to node {caller} is in progress")));
         }
         let permit = self.sending.take(&first.volume)?;
         let (pieces, answers) = mpsc::channel(QUEUED_PIECES);
@@ -40,7 +41,7 @@ impl Moves {
             let ended = async { drop(orders.wait_for(|orders| order_for(orders, &caller, &first).is_none()).await) };
             let result = tokio::select! {
                 result = self.passes(&caller, &first, requests, permit, &pieces) => result,
-                () = ended => Err(Status::permission_denied("the move has ended")),
+                () = ended => Err(Status::permission_denied("the volume move is no longer in progress")),
                 () = pieces.closed() => Ok(()),
             };
             if let Err(status) = result {
@@ -73,7 +74,9 @@ impl Moves {
                 pass > previous && order.is_some_and(|order| (order.pass, order.phase()) == (pass, phase))
             };
             if !matches!(timeout(REQUEST_TIMEOUT, orders.wait_for(is_ordered)).await, Ok(Ok(_))) {
-                return Err(Status::permission_denied(format!("the managers have not ordered pass {pass}")));
+                return Err(Status::permission_denied(format!(
+                    "the managers did not request copy pass {pass} of this volume move"
+                )));
             }
             previous = pass;
             // The volume is frozen before the last pass, so no user can appear after this check.

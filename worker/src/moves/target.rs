@@ -309,7 +309,7 @@ fn install(all: &Volumes, order: &MoveOrder, volume: &MovedVolume) -> skep_engin
             }
             InstallStep::Fail => {
                 return Err(skep_engine::Error::Failed(format!(
-                    "the chosen copy of volume {} was removed",
+                    "the copy of volume {} that was chosen for the move no longer exists",
                     volume.name
                 )));
             }

@@ -66,7 +66,8 @@ impl PeerSources {
             }
             let lines: Vec<String> = known.iter().map(|(id, source)| format!("{id} {source}")).collect();
             if let Err(error) = record::write(&self.file, lines.join("\n").as_bytes()) {
-                tracing::warn!(%error, file = %self.file.display(), "the source addresses of other nodes can't be stored");
+                let file = self.file.display();
+                tracing::warn!(%error, %file, "can't save the IP addresses from which nodes behind NAT connect");
             }
             true
         });

@@ -45,7 +45,10 @@ pub(crate) async fn watch(
             }
             match now.is_empty() {
                 true => tracing::info!("all nodes are reachable again"),
-                false => tracing::warn!(nodes = ?now, "nodes are unreachable, and there is no session with a manager: this node sends no requests to them"),
+                false => tracing::warn!(
+                    nodes = ?now,
+                    "stopped sending requests to unreachable nodes while no manager is connected"
+                ),
             }
             *before = now;
             true

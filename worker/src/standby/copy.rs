@@ -110,7 +110,7 @@ impl StandbyCopy {
                 self.ledger.lock().is_revoked = false;
                 match spawn_blocking(move || store.set_revoked(is_revoked)).await {
                     Ok(Ok(())) => self.ledger.lock().is_revoked = is_revoked,
-                    error => tracing::warn!(?error, "the end of the grants can't be stored"),
+                    error => tracing::warn!(?error, "the standby's failover state can't be saved to disk"),
                 }
             }
             let failure = self.failure.lock().clone();
@@ -153,7 +153,7 @@ impl StandbyCopy {
                 // Only when the kind of error changes, because each text is a log entry.
                 Err(error) if failures >= REPORTED_FAILURES && reported != Some(discriminant(error)) => {
                     reported = Some(discriminant(error));
-                    tracing::warn!(%error, "the standby copy fails");
+                    tracing::warn!(%error, "replication to the standby copy failed");
                     *self.failure.lock() =
                         PassFailure { message: describe(error), is_paused: matches!(error, Error::Paused(_)) };
                 }
@@ -205,7 +205,7 @@ impl StandbyCopy {
     /// protected again. The primary has just answered, so these copies are not the last data.
     async fn make_room(&self, progress: &mut CopyProgress, names: Vec<String>) -> Result<(), Error> {
         if self.ledger.lock().drop_content() {
-            tracing::warn!("the disk has no room for the changes beside the standby copy, so that is made again");
+            tracing::warn!("too little disk space for an incremental update; recreating the standby copy");
             *progress = CopyProgress::default();
             let store = self.store.clone();
             spawn_blocking(move || store.discard_all(&names)).await??;
@@ -220,10 +220,10 @@ impl StandbyCopy {
             match self.is_equal(standbys).await {
                 Ok(true) => sleep(COMPARISON_INTERVAL).await,
                 Ok(false) => {
-                    tracing::error!("the standby copy differs from its original, and is made again");
+                    tracing::error!("the standby copy differs from the primary; recreating it");
                     self.discard().await;
                 }
-                Err(error) => tracing::warn!(%error, "the standby copy can't be compared with its original"),
+                Err(error) => tracing::warn!(%error, "the standby copy can't be compared with the primary"),
             }
         }
     }
@@ -233,7 +233,7 @@ impl StandbyCopy {
         *progress = CopyProgress::default();
         let is_dropped = self.ledger.lock().drop_content();
         if is_dropped && let Ok(Err(error)) = spawn_blocking(move || store.discard()).await {
-            tracing::warn!(%error, "the damaged standby copy can't be removed");
+            tracing::warn!(%error, "failed to remove the damaged standby copy");
         }
     }
 
@@ -287,7 +287,7 @@ impl StandbyCopy {
             let name = image.image.clone();
             self.missing_image.lock().get_or_insert_with(|| MissingImage { name: name.clone(), error: String::new() });
             if let Err(error) = standbys.images.ensure(image).await {
-                tracing::warn!(image = name, %error, "the standby can't pull an image in advance");
+                tracing::warn!(image = name, %error, "failed to pre-pull an image on this standby node");
                 failed = Some(MissingImage { name, error: describe(&error) });
             }
         }

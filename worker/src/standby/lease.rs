@@ -85,7 +85,11 @@ impl Standbys {
         let is_unfinished = |(name, change): &(String, LeaseChange)| {
             let is_stored = !unstored.contains(change);
             let applied = self.engine.volumes().change_lease(name, *change, is_stored);
-            applied.inspect_err(|error| tracing::warn!(volume = name, %error, "a lease can't be changed")).is_err()
+            applied
+                .inspect_err(
+                    |error| tracing::warn!(volume = name, %error, "failed to update the volume's failover timer"),
+                )
+                .is_err()
                 || !is_stored
         };
         changes.into_iter().filter(is_unfinished).collect()
@@ -103,7 +107,8 @@ impl Standbys {
                 }
             });
             if timeout(GRANT_TIMEOUT - RENEWAL_INTERVAL, &mut granted).await.is_err() {
-                tracing::warn!(volumes = ?order.volumes, "the standby grants no lease; asking the managers");
+                tracing::warn!(volumes = ?order.volumes, "the standby node did not confirm in time that this node is \
+                    still the volumes' primary; asking the managers");
                 self.report(|facts| {
                     facts.unanswered_epochs.retain(|epoch| *epoch != order.epoch);
                     facts.unanswered_epochs.push(order.epoch);

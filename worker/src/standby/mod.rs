@@ -78,7 +78,12 @@ impl Standbys {
     pub fn grant_lease(&self, caller: &NodeId, request: &LeaseRequest) -> Result<(), Status> {
         order_of(self.orders().incoming, &request.standby_id, caller)?;
         let is_granted = self.copy(&request.standby_id).is_some_and(|copy| copy.grant(request.epoch));
-        is_granted.then_some(()).ok_or_else(|| Status::unavailable("the standby grants no lease now"))
+        is_granted.then_some(()).ok_or_else(|| {
+            Status::unavailable(
+                "the standby node refused to confirm that this node is the volume's primary; a failover \
+                 may be in progress",
+            )
+        })
     }
 
     pub(crate) fn copy(&self, id: &str) -> Option<Arc<StandbyCopy>> {
@@ -187,7 +192,7 @@ pub(crate) async fn leave(volumes: Volumes) {
         release(&volumes, &BTreeSet::new(), &[])
     };
     if let Ok(Err(error)) = spawn_blocking(end).await {
-        tracing::warn!(%error, "a standby copy of the previous swarm can't be ended");
+        tracing::warn!(%error, "replication of a volume from the previous swarm can't be stopped");
     }
 }
 
@@ -198,7 +203,9 @@ fn orders_in(assignments: &Assignments) -> StandbyOrders {
 /// The order that allows a call of another node.
 fn order_of(orders: Vec<StandbyOrder>, id: &str, caller: &NodeId) -> Result<StandbyOrder, Status> {
     let order = orders.into_iter().find(|order| order.id == id && order.peer_node_id == caller.as_str());
-    order.ok_or_else(|| Status::permission_denied(format!("there is no such standby copy with node {caller}")))
+    order.ok_or_else(|| {
+        Status::permission_denied(format!("this node is not configured to replicate these volumes with node {caller}"))
+    })
 }
 
 fn now() -> Moment {

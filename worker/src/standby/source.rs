@@ -35,7 +35,9 @@ impl Standbys {
         mut requests: Streaming<SnapshotRequest>,
     ) -> Result<(mpsc::Receiver<Result<TreePiece, Status>>, impl Future<Output = ()> + use<>), Status> {
         let request = timeout(PIECE_TIMEOUT, requests.message()).await.unwrap_or(Ok(None))?;
-        let request = request.ok_or_else(|| Status::invalid_argument("the call names no standby copy"))?;
+        let request = request.ok_or_else(|| {
+            Status::invalid_argument("the replication request from the standby node is missing or timed out")
+        })?;
         let order = order_of(self.orders().outgoing, &request.standby_id, caller)?;
         let permit = self.sending.take(&order.id)?;
         let (pieces, answers) = mpsc::channel(QUEUED_PIECES);
@@ -71,7 +73,9 @@ impl Standbys {
     fn require_frozen<'a>(&self, names: impl Iterator<Item = &'a String>) -> Result<(), Status> {
         for name in names {
             if !self.engine.volumes().frozen().contains(name) {
-                return Err(Status::unavailable(format!("volume {name} is not frozen yet")));
+                return Err(Status::unavailable(format!(
+                    "volume {name} is not yet locked against writes for the final copy"
+                )));
             }
             self.engine.containers().outgoing_volume(name, true).map_err(refusal)?;
         }
@@ -117,7 +121,7 @@ fn status_of(error: Error) -> Status {
 }
 
 fn paused() -> Status {
-    Status::resource_exhausted("the primary paused it: its disk has too little free space for snapshots")
+    Status::resource_exhausted("replication is paused until the primary has more disk space for snapshots")
 }
 
 /// Ends with the pieces, or when the caller stops reading.
@@ -151,7 +155,12 @@ fn send_passes(
 
     let is_unchanged = new.number == request.base;
     let old = old.filter(|_| !is_unchanged).and_then(|old| {
-        let changes = changes(&old, &new).inspect_err(|error| tracing::warn!(%error, "the standby needs a resync"));
+        let changes = changes(&old, &new).inspect_err(|error| {
+            tracing::warn!(
+                %error,
+                "failed to compare the volume's snapshots; the standby needs a full resync"
+            )
+        });
         Some((changes.ok()?, old))
     });
     let base = if is_unchanged || old.is_some() { request.base } else { 0 };

@@ -7,7 +7,7 @@ use super::permissions;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidTask {
-    #[error("its templates can't be expanded: {0}")]
+    #[error("failed to expand the task's templates: {0}")]
     Templates(#[from] skep_budget::Overrun),
     #[error("task {0} is not assigned to this node any more")]
     Unassigned(OwnedTaskId),
@@ -17,9 +17,9 @@ pub(crate) enum InvalidTask {
     NoEncryption,
     #[error(transparent)]
     Permission(#[from] permissions::Error),
-    #[error("{kind} {name} was not delivered to this node")]
+    #[error("the managers did not send {kind} {name} to this node")]
     NotDelivered { kind: &'static str, name: String },
-    #[error("{field} {value:?} of file {file} is no number")]
+    #[error("{field} {value:?} of file {file} is not a number")]
     Owner { field: &'static str, value: String, file: String },
     #[error("{place}: {error}")]
     Placeholder { place: String, error: PlaceholderError },

@@ -142,7 +142,7 @@ async fn apply_plans(volumes: &Volumes, inventory: &VolumeInventory, claims: &Vo
         if let Some(claim) = claims.get(name).filter(|claim| claim.backup_pending)
             && let Err(error) = volumes.set_backup_labels(name, claim.backup_labels.clone()).await
         {
-            tracing::warn!(volume = name, %error, "the volume's plan for backups can't be changed");
+            tracing::warn!(volume = name, %error, "the volume's backup settings can't be updated");
         }
     }
 }

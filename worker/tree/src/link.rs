@@ -27,7 +27,7 @@ pub fn link_directory(from: BorrowedFd<'_>, into: BorrowedFd<'_>) -> io::Result<
 
 fn link(from: BorrowedFd<'_>, into: BorrowedFd<'_>, depth: usize, seen: &mut HashSet<u64>) -> io::Result<u64> {
     if depth > MAX_DEPTH {
-        return Err(io::Error::other(format!("the tree is more than {MAX_DEPTH} directories deep")));
+        return Err(io::Error::other(format!("the directory tree is more than {MAX_DEPTH} levels deep")));
     }
     let mut bytes = 0;
     for name in root::names(from)? {

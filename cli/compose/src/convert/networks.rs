@@ -181,7 +181,7 @@ impl Converter<'_> {
         // exist.
         if service.ports.iter().any(|port| !["", "0.0.0.0", "::"].contains(&port.host_ip.as_str())) {
             return Err(
-                Problem::Contradicts("network_mode: host, with which the program chooses its addresses").at("ports")
+                Problem::Contradicts("network_mode: host, where the container chooses its own addresses").at("ports")
             );
         }
         if !service.ports.is_empty() {

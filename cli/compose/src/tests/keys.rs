@@ -238,7 +238,7 @@ fn a_key_that_protects_and_can_not_take_effect_is_refused() {
         ("mem_swappiness: 0", "mem_swappiness: not possible in a swarm"),
         ("network_mode: none", "network_mode: not possible in a swarm"),
         ("network_mode: service:vpn", "network_mode: not possible in a swarm"),
-        ("network_mode: host, ports: ['127.0.0.1:1:1']", "ports: it contradicts network_mode"),
+        ("network_mode: host, ports: ['127.0.0.1:1:1']", "ports: this key conflicts with network_mode"),
         ("ports: ['localhost:1:1']", "ports.host_ip: invalid address"),
         ("security_opt: ['apparmor:mine']", "security_opt: invalid option \"apparmor:mine\""),
         ("gpus: [{ count: 1, device_ids: ['0'] }]", "gpus: give either a number"),
@@ -251,11 +251,11 @@ fn a_key_that_protects_and_can_not_take_effect_is_refused() {
         ("mem_limit: $UNSET", "mem_limit: invalid size \"\""),
         (
             "cpus: 1, deploy: { resources: { limits: { cpus: 2 } } }",
-            "cpus: it contradicts deploy.resources.limits.cpus",
+            "cpus: this key conflicts with deploy.resources.limits.cpus",
         ),
         (
             "volumes: [{ type: bind, source: /a, target: /a, volume: { subpath: b } }]",
-            "volumes.volume.subpath: it contradicts",
+            "volumes.volume.subpath: this key conflicts with",
         ),
         ("tmpfs: /a:sice=1m", "tmpfs: invalid option \"sice=1m\""),
     ] {
@@ -315,7 +315,7 @@ fn errors_name_the_place() {
         ("services: {}\nservices: {}", "compose.yaml: line 2: the mapping has the key \"services\" twice"),
         (
             "services: {}\nnetworks: { n: { external: true, internal: true } }",
-            "networks.n.internal: it contradicts external",
+            "networks.n.internal: this key conflicts with external",
         ),
         ("services: 3", "compose.yaml: services: write a mapping: key: value"),
         ("[1]", "compose.yaml: write a Compose file"),

@@ -30,6 +30,6 @@ fn files_travel_and_paths_of_nodes_get_no_drive() {
 fn a_source_that_does_not_travel_is_refused() {
     for volumes in ["./data:/data", "./site:/www", "~/data:/data", r"'C:\no\data:/data'", "'C:/no/data:/data:rw'"] {
         let error = example(volumes).error();
-        assert!(error.contains("nodes have no paths of Windows"), "{volumes}: {error}");
+        assert!(error.contains("is a Windows path"), "{volumes}: {error}");
     }
 }

@@ -42,8 +42,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Restore(args) => match args.subject.named() {
             Some(named) => volume::restore(client, named, &args).await,
             None => bail!(Hinted::new(
-                "the volume to restore is missing",
-                "name one; to restore a whole swarm, run on a new node: skep swarm restore TARGET"
+                "no volume name was given",
+                "name the volume to restore; to restore a whole swarm, run on a new node: skep swarm restore TARGET"
             )),
         },
         Command::Enable(args) => match args.subject.named() {

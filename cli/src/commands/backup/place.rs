@@ -40,7 +40,7 @@ impl<'a> NamedCopy<'a> {
         match followed[..] {
             [] => Ok(self),
             [SwarmVolume { node, needs_recovery: true, .. }] => Err(Hinted::new(
-                format!("volume {name} belongs to node {node}, and is not available"),
+                format!("volume {name} on node {node} is unavailable and needs recovery"),
                 format!("name a node with --node, or continue with the newest copy: skep volume recover {name}"),
             )),
             [volume] => Ok(Self { node: Some(&volume.node_id), name }),
@@ -71,16 +71,17 @@ impl<'a> NamedCopy<'a> {
         let adopt = format!("to use this copy: skep volume move --adopt{force} {name} {node}");
         if let Some(other) = other {
             return Some(Hinted::new(
-                format!("services follow volume {name} of node {}, not this copy", other.node),
+                format!("services use volume {name} on node {}, not the copy on this node", other.node),
                 adopt,
             ));
         }
         match own.map(|own| own.state) {
-            Some(VolumeState::Ambiguous) => {
-                Some(Hinted::new(format!("several nodes have a volume {name}, and none is chosen"), adopt))
-            }
+            Some(VolumeState::Ambiguous) => Some(Hinted::new(
+                format!("several nodes have a volume {name}, and services use none until you choose one"),
+                adopt,
+            )),
             None if is_unclaimed => Some(Hinted::new(
-                format!("this node can't tell whether services use this copy, or volume {name} of another node"),
+                format!("can't tell from this node whether services use the local volume {name} or another node's"),
                 "on a manager: skep volume ls --all",
             )),
             _ => None,

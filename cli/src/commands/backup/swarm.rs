@@ -84,7 +84,7 @@ async fn watch(client: &Client, mut status: SwarmBackupStatus) -> Result<()> {
         status = persistently(|| client.swarm().backups()).await?;
     }
     drop(spinner);
-    ensure!(status.next.is_some(), "the backups were disabled meanwhile");
+    ensure!(status.next.is_some(), "swarm backups were disabled while waiting for this backup");
     status.parts.retain(|part| part.round >= round);
     let (good, failed): (Vec<_>, Vec<_>) = status.parts.iter().partition(|part| part.error.is_empty());
     good.iter().try_for_each(|part| line(format!("{}: backed up", name(part))))?;

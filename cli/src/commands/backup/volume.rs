@@ -85,7 +85,7 @@ async fn recover_lost(client: &Client, volume: &str, args: &RestoreArgs) -> Resu
     let request = RecoveryRequest { repository, snapshots, ..RecoveryRequest::default() };
     let plan = plan_recovery(client, volume, &request).await?;
     if !args.force && !prompt::confirmed(LOSS)? {
-        bail!(Hinted::new(format!("volume {volume} was not recovered"), "confirm it, or add --force"));
+        bail!(Hinted::new(format!("volume {volume} was not recovered"), "answer yes at the prompt, or add --force"));
     }
     recover(client, volume, &request, &plan).await
 }
@@ -105,7 +105,7 @@ async fn restore_in_use(client: &Client, volume: &str, args: &RestoreArgs) -> Re
     let request = RecoveryRequest { repository, snapshots: vec![snapshot], restore: true, ..Default::default() };
     let plan = plan_recovery(client, volume, &request).await?;
     if !args.force && !prompt::confirmed("WARNING! The services of the volume restart with the data of this backup.")? {
-        bail!(Hinted::new(format!("volume {volume} was not restored"), "confirm it, or add --force"));
+        bail!(Hinted::new(format!("volume {volume} was not restored"), "answer yes at the prompt, or add --force"));
     }
     recover(client, volume, &request, &plan).await
 }

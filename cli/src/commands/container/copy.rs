@@ -98,7 +98,14 @@ fn destination(source: &Path, target: &str, into: bool) -> Result<(String, PathB
         (false, Some(parent), Some(name), _) => (parent, name.into()),
         _ if is_content => (target, PathBuf::new()),
         (.., Some(own)) => (target, own.into()),
-        _ => (target, source.canonicalize()?.file_name().context("the root directory can't be copied")?.into()),
+        _ => (
+            target,
+            source
+                .canonicalize()?
+                .file_name()
+                .context("can't copy the root directory (/): name a subdirectory")?
+                .into(),
+        ),
     };
     Ok((directory.to_string_lossy().into_owned(), name))
 }

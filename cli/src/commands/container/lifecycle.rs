@@ -250,7 +250,7 @@ pub(crate) async fn run(client: &Client, command: Command, node_flags: &[OsStrin
         Command::Exec(args) => return attach::exec(client, args).await,
         Command::Commit { author, changes, message, pause, container, reference } => {
             let Parts { repository, tag, digest, .. } = Parts::of(&reference);
-            ensure!(digest.is_none(), "invalid tag {reference:?}: a digest can't be chosen");
+            ensure!(digest.is_none(), "invalid tag {reference:?}: a tag can't include a digest");
             let options =
                 CommitOptions { repository, tag, author: &author, comment: &message, changes: &changes, pause };
             line(api.commit(&container, &options).await?)?;

@@ -14,7 +14,7 @@ pub(super) async fn run(client: &Client, view: &usage::View, node_flags: &[OsStr
     let Some((tab, sort)) = view.interactive().filter(|_| has_screen) else {
         return usage::show(client, view).await;
     };
-    let binary = std::env::current_exe().context("the path of this binary is not known")?;
+    let binary = std::env::current_exe().context("failed to find the path of the skep executable")?;
     let node_flags = node_flags.to_vec();
     let config = skep_top::Config { tab, sort, colors: console::colors_enabled(), binary, node_flags };
     Ok(Box::pin(skep_top::run(client, &config)).await?)

@@ -164,7 +164,7 @@ pub(crate) async fn short(client: &Client, command: Short) -> Result<()> {
         }
         Short::Tag { source, target } => {
             let Parts { repository, tag, digest, .. } = Parts::of(&target);
-            ensure!(digest.is_none(), "invalid tag {target:?}: a digest can't be chosen");
+            ensure!(digest.is_none(), "invalid tag {target:?}: a tag can't include a digest");
             Ok(client.images().tag(&source, repository, tag).await?)
         }
         Short::Save { output, images } => {

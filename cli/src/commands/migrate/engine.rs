@@ -98,7 +98,7 @@ pub(super) async fn volumes(
             if is_new {
                 let _ = client.volumes().remove(&moved.name, false).await;
             }
-            return Err(error).with_context(|| format!("the volume {} can't be taken over", moved.name));
+            return Err(error).with_context(|| format!("failed to migrate Docker volume {}", moved.name));
         }
         journal.volumes.pop();
         journal.volumes.push(moved);

@@ -111,7 +111,7 @@ pub(crate) async fn run(binary: &dyn Binary, client: &Client, args: Args) -> Res
     if let Some(engine) = &engine
         && engine.is_running()?
     {
-        let message = format!("Docker is running with {}", engine.root().display());
+        let message = format!("Docker is running with data directory {}", engine.root().display());
         bail!(Hinted::new(message, "stop it first: systemctl stop docker.socket docker"));
     }
     let in_swarm = info.swarm.is_some_and(|swarm| swarm.is_member());

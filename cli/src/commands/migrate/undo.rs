@@ -22,7 +22,7 @@ pub(super) async fn run(client: &Client, yes: bool) -> Result<()> {
     let info = client.system().info().await?;
     let data_dir = PathBuf::from(info.docker_root_dir.unwrap_or_default());
     let Some(mut journal) = Journal::read(&data_dir)? else {
-        bail!("nothing of Docker was taken over on this machine")
+        bail!("nothing to undo: no migration from Docker was made on this machine")
     };
     if !yes {
         prompt::require_consent(
@@ -64,7 +64,7 @@ async fn wait_until_unused(client: &Client, volume: &str) -> Result<()> {
             return Ok(());
         }
         if Instant::now() > until {
-            let message = format!("{users} containers still have the volume {volume}");
+            let message = format!("{users} containers still use volume {volume}");
             bail!(Hinted::new(message, "remove them, and repeat the command"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -113,7 +113,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
 
 fn require_none(left_down: &[String]) -> Result<()> {
     if !left_down.is_empty() {
-        let message = format!("no other node takes over these tasks: {}", left_down.join(", "));
+        let message = format!("these tasks stay down because no other node can run them: {}", left_down.join(", "));
         bail!(Hinted::new(message, "to end the drain: skep node update --availability active NODE"));
     }
     Ok(())
@@ -145,7 +145,10 @@ fn consent(args: &Args, nodes: &[DrainedNode<'_>]) -> Result<(bool, Vec<String>)
     let move_volumes = !with_volumes.is_empty() && (args.move_volumes || (may_ask && prompt::confirmed(question)?));
     if !move_volumes && !with_volumes.is_empty() && !args.force {
         let hint = "--move-volumes moves them; with --force, their tasks stay down until the node is active again";
-        bail!(Hinted::new("nothing was changed: volumes keep tasks on their node", hint));
+        bail!(Hinted::new(
+            "nothing was changed: some tasks can't leave the node because their volumes are on it",
+            hint
+        ));
     }
     if !move_volumes {
         left_down.append(&mut with_volumes);
@@ -185,7 +188,7 @@ async fn wait_until_empty(client: &Client, node: &str, left_down: &[String]) -> 
             let message = format!("the drain of node {node} was cancelled: its availability is {availability} now");
             bail!(Hinted::new(
                 message,
-                "a user has changed it, or other data has arrived there; run this command again"
+                "a user changed the availability, or the node received new volume data; run this command again"
             ));
         }
         let mut tasks = persistently(|| client.tasks().list(&of_node)).await?;

@@ -102,7 +102,7 @@ async fn wait_for_vote(client: &Client, name: &str) -> Result<()> {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     bail!(Hinted::new(
-        format!("node {name} was promoted, but has no vote after {} s", VOTE_TIMEOUT.as_secs()),
+        format!("node {name} was promoted, but has not joined the Raft quorum after {} s", VOTE_TIMEOUT.as_secs()),
         "stop no other manager until it is reachable: skep node ls",
     ))
 }

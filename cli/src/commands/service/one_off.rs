@@ -62,8 +62,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<ExitCode> {
     let session = process::run(client, &container, config, Some(Signals::catch()?));
     let code = tokio::select! {
         biased;
-        ended = session => ended?.context("detached, which stops the command")?,
-        error = &mut lost => return Err(error.context("the command was interrupted, and may run for another minute")),
+        ended = session => ended?.context("the command is being stopped because you detached from it")?,
+        error = &mut lost => return Err(error.context("the command was interrupted, but its container may keep running for up to a minute")),
     };
     if code == ExitCode::from(EXIT_KILLED)
         && let Ok(reason) = tokio::time::timeout(REASON_TIMEOUT, lost).await

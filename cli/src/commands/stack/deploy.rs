@@ -33,7 +33,8 @@ pub(crate) struct DocumentFlags {
     /// Remove services, networks, secrets and configs that are no longer in the Compose file
     #[arg(long)]
     prune: bool,
-    /// When to look up the current digest of each image: on every deployment, or only when the image name has changed
+    /// When to look up the current digest of each image: on every deployment, or only when the image name has changed.
+    /// All replicas must run the same image, so "never" is the same as "changed"
     #[arg(long, default_value = "always", value_parser = ["always", "changed", "never"], value_name = "WHEN")]
     resolve_image: String,
     /// Send registry authentication details to swarm agents
@@ -240,8 +241,9 @@ pub(super) fn unanswered(stack: &str, error: skep_client::Error) -> anyhow::Erro
     if !matches!(error, NoResponse { .. } | Closed(_)) {
         return error.into();
     }
-    let hint = format!("\"skep stack history {stack}\" shows it; the same command can be repeated");
-    anyhow::Error::new(error).context(Hinted::new("result unknown: the managers did not confirm the revision", hint))
+    let hint = format!("\"skep stack history {stack}\" shows the result; it is safe to repeat the command");
+    anyhow::Error::new(error)
+        .context(Hinted::new("result unknown: the managers did not report whether they accepted the change", hint))
 }
 
 pub(super) fn show(answer: &DeployAnswer) -> Result<()> {

@@ -101,7 +101,10 @@ pub(super) async fn set(client: &Client, flags: &SetFlags) -> Result<()> {
     let request = SettingsRequest { changes, options: flags.revision.options() };
     let answer = client.stacks().set(stack, &request).await.map_err(|error| deploy::unanswered(stack, error))?;
     deploy::show(&answer)?;
-    anyhow::ensure!(answer.risks.is_empty(), "nothing was changed, because data is at risk; deploy the files instead");
+    anyhow::ensure!(
+        answer.risks.is_empty(),
+        "nothing was changed: this change puts data at risk; to apply it anyway, use `skep stack deploy`"
+    );
     deploy::follow(client, stack, &answer, flags.revision.detach).await
 }
 

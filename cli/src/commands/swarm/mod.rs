@@ -192,11 +192,11 @@ pub(crate) async fn init_server(server: &ServerAddress, args: &Init) -> Result<(
         let client = &machine.client();
         let membership = client.swarm().membership().await?;
         if membership.is_member() {
-            let hint = "unlock it if it is locked, or let it leave that swarm: skep swarm leave, there";
+            let hint = "unlock it if it is locked, or run `skep swarm leave` on the server";
             let other = Hinted::new("the server is in a swarm already, and is not an active manager of it", hint);
             ensure!(membership.control_available == Some(true), other);
-            let hint = "repeat the command without them; then `skep swarm update` changes the settings";
-            let unused = Hinted::new("the server is a manager already, and the flags are for a new swarm", hint);
+            let hint = "repeat the command without the swarm flags, then change settings with `skep swarm update`";
+            let unused = Hinted::new("can't apply flags for a new swarm: the server is already a manager", hint);
             ensure!(!args.has_swarm_flags()?, unused);
             machine.say("is a manager already, so its swarm is kept")?;
         } else {

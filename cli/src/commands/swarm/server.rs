@@ -47,7 +47,7 @@ impl ServerAddress {
             return Ok(ServerContext { name: found.name.clone(), exists: true });
         }
         let hint = format!("remove it, or choose a name first: skep context create NAME --docker host={url}");
-        let in_use = Hinted::new(format!("context {name:?} has another address"), hint);
+        let in_use = Hinted::new(format!("context {name:?} already exists for a different host"), hint);
         ensure!(all.iter().all(|context| context.name != *name), in_use);
         Ok(ServerContext { name: name.clone(), exists: false })
     }
@@ -56,7 +56,7 @@ impl ServerAddress {
     /// may use `sudo`, and a context does not.
     pub(super) async fn prepare(&self, binary: &BinaryFlags) -> Result<PreparedMachine> {
         let login = SshLogin::open(&self.target, &self.ssh_options).await?;
-        let hint = "connect as root; or run this there, which gives the user the rights of root, and try again: \
+        let hint = "connect as root, or run this on the server (it gives the user root rights) and try again: \
                     sudo groupadd --force docker && sudo usermod --append --groups docker $USER";
         ensure!(login.may_use_socket, Hinted::new("the user is neither root nor in the group docker", hint));
         let machine = PreparedMachine::new(login, binary, "").await?;

@@ -32,7 +32,7 @@ pub(super) fn read(files: &[PathBuf]) -> Result<Vec<NewBinary>> {
     ensure!(cfg!(target_os = "linux") || !files.is_empty(), only_client);
     let own = [PathBuf::from("/proc/self/exe")];
     let files = if files.is_empty() { &own } else { files };
-    files.iter().map(|file| binary(file).with_context(|| format!("{} can't be used", file.display()))).collect()
+    files.iter().map(|file| binary(file).with_context(|| format!("can't upgrade with {}", file.display()))).collect()
 }
 
 fn binary(path: &Path) -> Result<NewBinary> {
@@ -52,7 +52,11 @@ fn unpack(archive: &[u8]) -> Result<Vec<u8>> {
         if entry.path()?.ends_with(IN_ARCHIVE) {
             let mut bytes = Vec::new();
             entry.take(MAX_BYTES + 1).read_to_end(&mut bytes)?;
-            ensure!(bytes.len() as u64 <= MAX_BYTES, "the binary in it is larger than {} MiB", MAX_BYTES >> 20);
+            ensure!(
+                bytes.len() as u64 <= MAX_BYTES,
+                "the binary in the archive is larger than {} MiB",
+                MAX_BYTES >> 20
+            );
             return Ok(bytes);
         }
     }

@@ -97,7 +97,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         }
     }
     if !missing.is_empty() {
-        let message = format!("all other nodes have the binary, but not {}", missing.join("; "));
+        let message = format!("all nodes were upgraded except {}", missing.join("; "));
         let hint = "run `skep upgrade` again when they are back, or remove them with `skep node rm` if they are gone";
         return Err(Hinted::new(message, hint).into());
     }

@@ -120,7 +120,7 @@ pub(super) fn next(members: &[UpgradeNode], targets: &Targets, chosen: impl Fn(&
                 return match members.iter().find(is_behind) {
                     // With two managers away, the others may have no quorum.
                     Some(other) if member.role != Role::Worker => Next::Wait(format!(
-                        "{} can't restart while the manager {} is not in step",
+                        "{} can't restart while the manager {} is not in sync",
                         member.name, other.name
                     )),
                     _ => Next::Replace(member.clone()),
@@ -194,7 +194,7 @@ mod tests {
                 "stop: a: it is aarch64",
             ),
             (vec![UpgradeNode { answer: BinaryReport::Unsupported, ..worker() }, manager()], "stop: a: its version"),
-            (vec![behind(), manager()], "wait: b can't restart while the manager a is not in step"),
+            (vec![behind(), manager()], "wait: b can't restart while the manager a is not in sync"),
             (vec![behind(), worker()], "replace a"),
         ] {
             let found = match next(&members, &targets, |_| true) {

@@ -40,7 +40,7 @@ pub(super) async fn run(
     let Some(before) = member.facts() else { return Ok(()) };
     let (name, bars) = (&member.name, Bars::stderr());
     let binary = binaries.iter().find(|binary| binary.architecture == before.architecture);
-    let binary = binary.context("there is no binary for the architecture of the node")?;
+    let binary = binary.context("no Skep binary was given for the node's CPU architecture")?;
     let running = tasks(client, member).await?.into_iter().filter(|task| task.status.state == TaskState::RUNNING);
     let running: BTreeSet<String> = running.map(|task| task.id).collect();
     line(format!("{name}: replacing Skep {}", before.version))?;
@@ -112,16 +112,19 @@ async fn returned(
     running: &BTreeSet<String>,
 ) -> Result<BinaryFacts> {
     let now = client.binary(member.id.as_deref()).get().await?;
-    ensure!(now.digest == digest, "its daemon still runs the old binary");
+    ensure!(now.digest == digest, "the node still runs the old binary");
     let Some(id) = &member.id else { return Ok(now) };
-    ensure!(now.connected, "it has no session with a manager");
-    ensure!(now.manager.as_ref().is_none_or(|manager| manager.in_step), "its manager is not in step with the others");
-    ensure!(now.manager.is_some() || member.role == Role::Worker, "its manager has not started");
+    ensure!(now.connected, "the node is not connected to a manager");
+    ensure!(
+        now.manager.as_ref().is_none_or(|manager| manager.in_step),
+        "the node is not in sync with the other managers"
+    );
+    ensure!(now.manager.is_some() || member.role == Role::Worker, "the node has not started as a manager");
     let state = client.nodes().get(id).await?.state();
-    ensure!(state == NodeState::READY, "the managers list it as {state}");
+    ensure!(state == NodeState::READY, "the node's status is {state}");
     for Task { id, status, .. } in tasks(client, member).await? {
         // The states after `RUNNING` are those of a task that has ended.
-        ensure!(!running.contains(&id) || status.state >= TaskState::RUNNING, "its task {id} is {}", status.state);
+        ensure!(!running.contains(&id) || status.state >= TaskState::RUNNING, "task {id} is still {}", status.state);
     }
     Ok(now)
 }

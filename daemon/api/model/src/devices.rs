@@ -11,7 +11,7 @@ const MAX_COUNT: i64 = 64;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceRequestError {
     /// It is for another kind of device.
-    #[error("only GPUs can be asked for by a capability: add `gpu`, or name the device, as in vendor.com/class=name")]
+    #[error("unsupported device request: add the capability `gpu`, or name a device, such as vendor.com/class=name")]
     NotGpu,
     /// The count is out of range.
     #[error("invalid number of GPUs {0}: give at most {MAX_COUNT}, or all")]

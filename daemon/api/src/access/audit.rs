@@ -162,7 +162,7 @@ impl AuditLog {
                 entry.request,
                 entry.object,
                 entry.status,
-                "the audit log can't store this request"
+                "the audit log queue is full, so this request was not recorded"
             );
         }
         waiting.push_back(entry);

@@ -70,7 +70,7 @@ async fn edit<T: Serialize + DeserializeOwned>(
     let bytes = axum::body::to_bytes(body, MAX_DOCUMENT).await.map_err(ApiError::internal)?;
     // The error of the parser may quote the answer.
     let mut document = serde_json::from_slice(&bytes)
-        .map_err(|_| ApiError::internal("the answer of the node has an unexpected form"))?;
+        .map_err(|_| ApiError::internal("the node sent a response in an unexpected format"))?;
     change(&mut document);
     parts.headers.remove(header::CONTENT_LENGTH);
     Ok(Response::from_parts(parts, serde_json::to_vec(&document).map_err(ApiError::internal)?.into()))

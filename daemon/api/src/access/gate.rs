@@ -70,7 +70,9 @@ impl Clients {
         let open = self.proven.entry(key).or_default();
         open.retain(is_other);
         if open.len() >= MAX_CONNECTIONS || of_account >= MAX_OF_ACCOUNT {
-            let text = format!("the tokens and sockets of these stacks have {of_account} open connections");
+            let text = format!(
+                "too many connections: the tokens and sockets of these stacks have {of_account} open connections"
+            );
             return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, Hinted::new(text, "close some of them")));
         }
         open.push(connection.clone());
@@ -172,7 +174,10 @@ impl Gate {
                 request.headers_mut().remove(header::AUTHORIZATION);
                 request.extensions_mut().insert(caller.clone());
                 match (caller.permit(), turn) {
-                    (Some(_), None) => unauthenticated("the rights of the caller have changed").into_response(),
+                    (Some(_), None) => {
+                        unauthenticated("the permissions of the token changed during the request; try again")
+                            .into_response()
+                    }
                     (Some(permit), Some(turn)) => {
                         let watch = Box::pin(self.watch_grants(permit.clone(), connection.clone()));
                         let handler = Box::pin(self.limiter.answer(router, &caller, permit, target, request));

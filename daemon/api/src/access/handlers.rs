@@ -75,7 +75,7 @@ pub(crate) async fn create_token(
         rights.stacks.first().filter(|_| rights.stacks.len() == 1).map(String::as_str),
     );
     if lifetime.is_zero() || lifetime > MAX_LIFETIME {
-        return Err(ApiError::bad_request("invalid lifetime of a token: use one second to ten years"));
+        return Err(ApiError::bad_request("invalid token lifetime: must be between 1 second and 10 years"));
     }
     let (text, expires_ns) = (gate.authority.new_token()?, clock::now_ns() + duration_ns(lifetime));
     let mut token = v1::AccessToken {
@@ -222,7 +222,7 @@ pub(crate) async fn audit(
 fn rights_in(TokenRights { role, all_stacks, mut stacks, logs, exec }: TokenRights) -> Result<v1::Rights, ApiError> {
     // A misspelt member must not give a token for everything.
     if all_stacks != stacks.is_empty() {
-        return Err(ApiError::bad_request("Rights: give either Stacks or AllStacks"));
+        return Err(ApiError::bad_request("invalid token rights: set exactly one of Stacks and AllStacks"));
     }
     stacks.sort();
     stacks.dedup();

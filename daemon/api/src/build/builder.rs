@@ -134,7 +134,9 @@ impl Builder {
             None => (Budget::new(Duration::MAX, MAX_BYTES), Duration::MAX),
         };
         let built = skep_build::build(plan, options, directory, workspace, Arc::clone(&sandbox) as _, progress, budget);
-        let late = |_| format!("the build of a token may take {} minutes: split it", timeout.as_secs() / 60);
+        let late = |_| {
+            format!("the build timed out: the limit for a token is {} minutes; split the build", timeout.as_secs() / 60)
+        };
         let built = tokio::time::timeout(timeout, built).await.map_err(late).map_err(skep_build::Error::Invalid)??;
         let name = built.names.first().unwrap_or(&built.id);
         self.images.emit("tag", &built.id, name).await;
@@ -189,7 +191,7 @@ fn open(store: &Store, id: &str) -> Result<(OwnedFd, Workspace), ApiError> {
     layers.insert(0, workspace.directory()?);
     let (upper, work) = (workspace.directory()?, workspace.directory()?);
     let root = skep_runtime::merge(&layers, &upper, &work);
-    let root = root.map_err(|error| ApiError::internal(format!("the layers of {id} can't be mounted: {error}")))?;
+    let root = root.map_err(|error| ApiError::internal(format!("failed to mount image {id}: {error}")))?;
     Ok((root, workspace))
 }
 

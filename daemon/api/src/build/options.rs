@@ -21,7 +21,7 @@ pub(super) fn read(params: &Params) -> Result<Options, ApiError> {
     let names = params.all("t").filter(|name| !name.is_empty()).map(|name| {
         let invalid = |error: &dyn std::fmt::Display| ApiError::bad_request(format!("invalid tag {name:?}: {error}"));
         let reference = Reference::parse(name).map_err(|error| invalid(&error))?;
-        if reference.digest().is_some() { Err(invalid(&"a digest can't be chosen")) } else { Ok(reference) }
+        if reference.digest().is_some() { Err(invalid(&"a tag can't include a digest")) } else { Ok(reference) }
     });
     let args = object("buildargs", params.get("buildargs"))?;
     let labels = object("labels", params.get("labels"))?;

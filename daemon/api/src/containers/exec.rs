@@ -108,7 +108,7 @@ pub(crate) async fn resize(
     responses((status = 204, description = "The signal was sent.")),
 ))]
 pub(crate) async fn kill(State(engine): State<Engine>, Path(id): Path, params: Params) -> Result<StatusCode, ApiError> {
-    let signal = signal(&params)?.ok_or_else(|| ApiError::bad_request("the parameter signal is missing"))?;
+    let signal = signal(&params)?.ok_or_else(|| ApiError::bad_request("missing query parameter `signal`"))?;
     engine.containers().signal_exec(&id, signal).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -146,7 +146,8 @@ fn grace(params: &Params) -> Result<Option<Duration>, ApiError> {
     if text.is_empty() {
         return Ok(None);
     }
-    let seconds: i64 = text.parse().map_err(|_| ApiError::bad_request(format!("invalid t {text:?}: give seconds")))?;
+    let seconds: i64 =
+        text.parse().map_err(|_| ApiError::bad_request(format!("invalid timeout t={text:?}: give seconds")))?;
     Ok(Some(u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs)))
 }
 

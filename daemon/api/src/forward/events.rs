@@ -89,7 +89,11 @@ pub(super) async fn events(
     let mut missing = Vec::new();
     for (node, lines, problem) in answers.await {
         if let Some(error) = problem {
-            tracing::warn!(node.name, error, "the events of a node are missing until it can be reached");
+            tracing::warn!(
+                node.name,
+                error,
+                "failed to get a node's events; they are left out until the node is reachable"
+            );
             missing.push(error);
         }
         let node = NodeEvents { node: node.clone(), lines, latest_ns: since_ns };

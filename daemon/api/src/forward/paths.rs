@@ -106,7 +106,7 @@ impl<'a> Pair<'a> {
         if let Some(MeasuredPath { round_trip_ns: Some(round_trip_ns), mtu, .. }) = measured {
             let row = match self.relay {
                 Some(_) => self.row(PathKind::Relayed, self.obstacle()),
-                None if *mtu == 0 => self.row(PathKind::Direct, "only small packets have arrived".to_owned()),
+                None if *mtu == 0 => self.row(PathKind::Direct, "only small packets arrived".to_owned()),
                 None => self.row(PathKind::Direct, String::new()),
             };
             let longest = skep_proto::time::duration_ns(MAX_ROUND_TRIP).cast_unsigned();

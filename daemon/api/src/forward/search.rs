@@ -52,7 +52,12 @@ pub(super) async fn container(
             Some((node, Err(error))) => missing.push(failure(&node, &error)),
             None if missing.is_empty() => return Ok(None),
             // 404, because clients try the ids of images as containers, too.
-            None => return Err(ApiError::not_found(format!("No such container: {id}; but {}", missing.join("; ")))),
+            None => {
+                return Err(ApiError::not_found(format!(
+                    "No such container: {id}; not all nodes were searched: {}",
+                    missing.join("; ")
+                )));
+            }
         }
     };
     let deadline = tokio::time::Instant::now() + CONTRADICTION_TIMEOUT;
@@ -81,7 +86,9 @@ pub(super) async fn exec(forwarder: &Forwarder, version: ApiVersion, id: &str) -
     for (node, answer) in join_all(others(forwarder).into_iter().map(ask)).await {
         match (answer, &found) {
             (Ok(()), None) => found = Some(node),
-            (Ok(()), Some(first)) => doubts.push(format!("both node {} and node {} claim it", first.name, node.name)),
+            (Ok(()), Some(first)) => {
+                doubts.push(format!("both node {} and node {} report this id", first.name, node.name))
+            }
             (Err(error), _) if error.status == StatusCode::NOT_FOUND => {}
             (Err(error), _) => doubts.push(failure(&node, &error)),
         }
@@ -89,7 +96,7 @@ pub(super) async fn exec(forwarder: &Forwarder, version: ApiVersion, id: &str) -
     if doubts.is_empty() {
         return Ok(found);
     }
-    Err(ApiError::not_found(format!("No such exec instance: {id}; but {}", doubts.join("; "))))
+    Err(ApiError::not_found(format!("No such exec instance: {id}; not all nodes were searched: {}", doubts.join("; "))))
 }
 
 fn others(forwarder: &Forwarder) -> Vec<EngineNode> {

@@ -201,7 +201,7 @@ pub(crate) async fn create(
     }
     match params.text("fromSrc") {
         "-" => {}
-        "" => return Err(ApiError::bad_request("fromSrc or fromImage has to be given")),
+        "" => return Err(ApiError::bad_request("the parameter 'fromSrc' or 'fromImage' is required")),
         other => {
             let text = format!("Skep fetches nothing from {other}; give \"-\" and send the archive in the body");
             return Err(ApiError::unsupported(text));
@@ -229,7 +229,7 @@ pub(crate) async fn create(
 pub(crate) async fn save(State(images): State<Images>, params: Params) -> Result<Response, ApiError> {
     let names: Vec<String> = params.all("names").flat_map(|names| names.split(',')).map(str::to_owned).collect();
     if names.is_empty() {
-        return Err(ApiError::bad_request("the parameter names is missing: list the images to save"));
+        return Err(ApiError::bad_request("the parameter 'names' is missing: list the images to save"));
     }
     archive(&images, names).await
 }
@@ -286,7 +286,7 @@ pub(crate) async fn change(
         "tag" => {
             let (repository, tag) = (params.text("repo"), params.text("tag"));
             if repository.is_empty() {
-                return Err(ApiError::bad_request("repo has to be given"));
+                return Err(ApiError::bad_request("the parameter 'repo' is required"));
             }
             if repository == "sha256" {
                 let text = "refusing to create an ambiguous tag using digest algorithm as name";

@@ -189,8 +189,7 @@ impl Images {
     /// Containers that can't be listed.
     pub async fn in_use(&self) -> Result<HashMap<String, String>, ApiError> {
         let runtime = self.engine.runtime();
-        let unreadable =
-            |error: skep_runtime::Error| ApiError::internal(format!("containers can't be listed: {error}"));
+        let unreadable = |error: skep_runtime::Error| ApiError::internal(format!("failed to list containers: {error}"));
         let mut in_use = HashMap::new();
         // The runtime doesn't know containers that never ran.
         for container in self.engine.containers().list() {

@@ -56,7 +56,7 @@ impl Images {
     /// leader, and a deployment of an image that is gone fails before it stops a task.
     pub(super) async fn withdraw_names(&self, image: &NamedImage, names: &[String]) {
         if let Err(error) = self.nodes.change_image_names(changes(image, names, ImageNaming::Removed)).await {
-            tracing::warn!(image.id = image.id, %error, "the swarm still knows the names of a removed image");
+            tracing::warn!(image.id = image.id, %error, "failed to tell the managers that an image was removed; they still list its tags");
         }
     }
 
@@ -79,7 +79,7 @@ impl Images {
         };
         if let Err(error) = self.nodes.change_image_names(changes(&image, &[name.to_owned()], ImageNaming::Found)).await
         {
-            tracing::warn!(image = name, %error, "the swarm does not know the registry's newer image");
+            tracing::warn!(image = name, %error, "failed to tell the managers that the registry has a newer image");
         }
     }
 
@@ -97,8 +97,7 @@ impl Images {
         if self.inspect(&named.id).await.is_err() {
             let digest = Digest::parse(&named.digest).map_err(ApiError::internal)?;
             self.nodes.fetch_image(name, &digest).await.map_err(|error| {
-                let message =
-                    format!("the newest image {name} of the swarm can't be copied to this node: {}", error.message);
+                let message = format!("failed to copy the swarm's newest image {name} to this node: {}", error.message);
                 ApiError::new(error.status, Hinted::new(message, "build, load or pull it again on this node"))
             })?;
         }
@@ -150,7 +149,7 @@ impl Images {
         let references = images.iter().flat_map(|image| image.references.clone()).collect();
         let used = self.nodes.used_images(references).await.map_err(|error| {
             let message =
-                format!("no image is removed, because it is not known which ones the swarm needs: {}", error.message);
+                format!("no images were removed: failed to find out which images the swarm needs: {}", error.message);
             ApiError::unavailable(Hinted::new(message, "try again, or remove single images: skep image rm IMAGE"))
         })?;
         let is_used = |image: &&ImageUse| image.references.iter().any(|reference| used.contains(reference));

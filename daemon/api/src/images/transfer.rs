@@ -326,7 +326,7 @@ fn streamed(
         match transfer.await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(Err(error)),
-            Err(error) => Some(Err(ApiError::internal(format!("the transfer was ended: {error}")))),
+            Err(error) => Some(Err(ApiError::internal(format!("the image transfer was aborted: {error}")))),
         }
     });
     Box::pin(ReceiverStream::new(updates).map(Ok).chain(end.filter_map(std::future::ready)))

@@ -121,7 +121,7 @@ fn parse_error_message(why: &str) -> String {
         };
         Some(format!("{place}invalid {field} {word:?}: use {allowed}"))
     });
-    enum_error.unwrap_or_else(|| format!("the request's body is not what this path takes: {why}"))
+    enum_error.unwrap_or_else(|| format!("invalid request body for this endpoint: {why}"))
 }
 
 /// Larger bodies are parsed on a blocking thread, so that they do not block the async runtime.
@@ -179,7 +179,7 @@ pub(crate) fn json_list(items: impl Iterator<Item = impl Serialize>) -> Result<R
 }
 
 fn json_text(text: serde_json::Result<Vec<u8>>) -> Result<Response, ApiError> {
-    let text = text.map_err(|error| ApiError::internal(format!("the answer can't be written as JSON: {error}")))?;
+    let text = text.map_err(|error| ApiError::internal(format!("failed to encode the response as JSON: {error}")))?;
     Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
 }
 
@@ -213,7 +213,7 @@ mod tests {
                 "Spec.Role: unknown variant `x`, expected `worker` or `manager`",
                 "Spec.Role: invalid role \"x\": use worker or manager",
             ),
-            ("Name: invalid type", "the request's body is not what this path takes: Name: invalid type"),
+            ("Name: invalid type", "invalid request body for this endpoint: Name: invalid type"),
         ] {
             assert_eq!(parse_error_message(why), said);
         }

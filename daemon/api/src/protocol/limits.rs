@@ -19,9 +19,9 @@ const VALUES_OF_PORT: usize = 4;
 /// What is too large in a body.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TooLarge {
-    #[error("{name} has {entries} entries; {most} are allowed")]
+    #[error("{name} has {entries} entries; at most {most} are allowed")]
     Entries { name: String, entries: usize, most: usize },
-    #[error("the name `{start}…` has {bytes} bytes; {MAX_NAME_BYTES} are allowed")]
+    #[error("the name `{start}…` has {bytes} bytes; at most {MAX_NAME_BYTES} are allowed")]
     Name { start: String, bytes: usize },
     #[error("the body has more than {MAX_VALUES} values")]
     Values,
@@ -73,7 +73,7 @@ mod tests {
         for (body, wrong) in [
             (json!({ "Labels": labels(MAX_ENTRIES), "Env": vec!["A=b"; MAX_ENTRIES] }), None),
             (json!({ "Data": "x".repeat(3 << 20) }), None),
-            (json!({ "Labels": labels(MAX_ENTRIES + 1) }), Some("Labels has 4097 entries; 4096 are allowed")),
+            (json!({ "Labels": labels(MAX_ENTRIES + 1) }), Some("Labels has 4097 entries; at most 4096 are allowed")),
             (json!({ "Task": { "Env": vec!["A=b"; 200_000] } }), Some("Env has 200000 entries")),
             (json!({ "Labels": { "n".repeat(MAX_NAME_BYTES + 1): "" } }), Some("the name `nnn")),
             (json!({ "a": vec![vec![0; MAX_ENTRIES]; 16] }), Some("more than 65536 values")),

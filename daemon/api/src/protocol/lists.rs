@@ -69,7 +69,8 @@ impl ListTurns {
     /// Waits for a turn before it awaits `list`, and keeps the turn until the client has read the body.
     async fn list(self, client: ConnectionHandle, list: impl Future<Output = Response>) -> Response {
         let Ok(Ok(turn)) = timeout(WAIT_TIMEOUT, Arc::clone(&self.turns).acquire_owned()).await else {
-            return ApiError::unavailable("too many clients ask this node for lists; try again later").into_response();
+            return ApiError::unavailable("this node is busy with too many list requests; try again later")
+                .into_response();
         };
         let response = self.compute(list).await;
         if response.body().size_hint().upper().is_some_and(|bytes| bytes <= CHUNK_BYTES as u64) {

@@ -56,7 +56,7 @@ pub(crate) struct ChunkWriter(mpsc::Sender<io::Result<Bytes>>);
 
 impl Write for ChunkWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the reader has gone");
+        let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the client disconnected");
         self.0.blocking_send(Ok(Bytes::copy_from_slice(data))).map_err(gone)?;
         Ok(data.len())
     }

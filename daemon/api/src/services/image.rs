@@ -88,7 +88,7 @@ async fn follows_tag(swarm: &Swarm, spec: &v1::ServiceSpec) -> Result<bool, ApiE
 /// Refuses a stack file that pins an image and follows its tag. Each deployment would return to the pinned digest.
 pub(crate) fn check_unpinned(spec: &v1::ServiceSpec) -> Result<(), ApiError> {
     if IMAGE_FOLLOW.read(&spec.annotations().labels).is_some() && spec.task().container().image.contains('@') {
-        let message = format!("its image has a digest, so it can't follow the tag with {IMAGE_FOLLOW}");
+        let message = format!("the image is pinned to a digest, so {IMAGE_FOLLOW} can't follow its tag");
         return Err(ApiError::bad_request(Hinted::new(message, "remove the digest or the label")));
     }
     Ok(())
@@ -172,7 +172,7 @@ async fn digest_of_build(swarm: &Swarm, image: &str, id: &str) -> Result<Option<
     let name = swarm.control().await?.get_image_name(request).await?.into_inner();
     let digest = name.images().find(|known| known.id == id).map(|built| built.digest.clone());
     if digest.is_none() && name.newest.is_some() {
-        let message = format!("the managers do not know the build {id:.19} of image {image}");
+        let message = format!("the managers have no record of build {id:.19} of image {image}");
         return Err(ApiError::bad_request(Hinted::new(message, "deploy again")));
     }
     Ok(digest)

@@ -66,7 +66,7 @@ impl Holder {
         if let Err(error) = remove.await
             && error.status != StatusCode::NOT_FOUND
         {
-            tracing::warn!(service.id = self.id, %error, "a one-off task stays until its lease expires");
+            tracing::warn!(service.id = self.id, %error, "failed to remove a one-off task; it will time out");
         }
         if let Some(error) = error {
             // The client may have gone meanwhile.
@@ -111,7 +111,9 @@ impl Holder {
             match control.renew_one_off(self.request()).await {
                 Ok(_) => {}
                 Err(status) if status.code() == tonic::Code::NotFound => return ENDED.to_owned(),
-                Err(status) => tracing::warn!(service.id = self.id, %status, "a one-off task is renewed later"),
+                Err(status) => {
+                    tracing::warn!(service.id = self.id, %status, "the keepalive of a one-off task failed; retrying")
+                }
             }
         }
     }

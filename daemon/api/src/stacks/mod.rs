@@ -74,9 +74,7 @@ pub(crate) async fn deploy(
     let unbuilt = document.services.iter().filter(|service| service.unbuilt);
     let unbuilt: BTreeSet<String> = unbuilt.filter_map(|service| service.spec.name.clone()).collect();
     if !unbuilt.is_empty() && !plan_git_sync {
-        return Err(ApiError::bad_request(
-            "only a plan for Git sync can have images that are not built; build them first",
-        ));
+        return Err(ApiError::bad_request("the stack has images that are not built yet; build them first"));
     }
     if attempt.is_some() && swarm.caller.permit().is_some() && !swarm.caller.is_git_sync_of(&name) {
         let text =

@@ -85,7 +85,7 @@ pub(crate) async fn preview(
     let is_own = |given: &str, own: &str| given.is_empty() || given == own;
     if !is_own(&settings.variables, &stored.variables) || !is_own(&settings.credentials, &stored.credentials) {
         return Err(ApiError::bad_request(format!(
-            "a preview can only use the secrets that stack {stack} follows with"
+            "a preview can only use the secrets in the Git sync settings of stack {stack}"
         )));
     }
     let mut access = access(&swarm, &stack, Some(convert::settings_in(settings))).await?;
@@ -144,7 +144,7 @@ pub(crate) async fn files(
     }
     let (commit, archive) = fetch(&builder, &access).await?;
     if commit.id != access.source().attempt().commit {
-        return Err(ApiError::conflict("the branch has another commit now"));
+        return Err(ApiError::conflict("the branch moved to another commit during the deployment"));
     }
     let fetched = Kind::Fetch(SourceFetch { attempt, details: convert::details_in(commit.details) });
     // It is only for the history, and a leader of an earlier version refuses it.

@@ -142,7 +142,7 @@ impl TaskList {
         static THREADS: Semaphore = Semaphore::const_new(PAGE_THREADS);
         let (control, _thread) = (self.swarm.control().await?, THREADS.acquire().await);
         if !self.manager.ptr_eq(&Arc::downgrade(&control)) {
-            return Err(ApiError::unavailable("this node's manager has restarted during the list; try again"));
+            return Err(ApiError::unavailable("this manager restarted while it was listing the tasks; try again"));
         }
         let request = v1::ListTasksRequest { from_id, limit: PAGE_SIZE, ..self.request.clone() };
         let page = control.list_tasks(self.swarm.call(request)).await?.into_inner();

@@ -98,7 +98,10 @@ pub(crate) fn saved_labels(request: &BackupRequest) -> Result<Option<Labels>, Ap
 }
 
 fn given_plan(request: &BackupRequest) -> Result<BackupPlan, ApiError> {
-    let keep = |count| NonZeroUsize::new(count).ok_or_else(|| ApiError::bad_request("keep at least one snapshot"));
+    let keep = |count| {
+        NonZeroUsize::new(count)
+            .ok_or_else(|| ApiError::bad_request("the number of snapshots to keep must be at least 1"))
+    };
     let zone = parse("time zone", &request.time_zone)?.unwrap_or_else(|| labels::BACKUP_TIME_ZONE.default_value());
     Ok(BackupPlan {
         target: request.target.clone(),
@@ -155,7 +158,9 @@ pub(crate) async fn back_up(job: Job) -> Result<Response, ApiError> {
     let Job { engine, backups, volume, request } = job;
     let save = !request.schedule.is_empty();
     if save && request.secrets.is_some() {
-        return Err(ApiError::bad_request("a schedule needs its secrets in a file of the node: give EnvFile"));
+        return Err(ApiError::bad_request(
+            "a scheduled backup reads its credentials from a file on the node: give EnvFile",
+        ));
     }
     let work = backups.back_up(&volume, plan, secrets(&request), save)?;
     let measure = async move { engine.containers().size_of_volume(&volume).await.ok() };

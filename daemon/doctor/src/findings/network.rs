@@ -35,7 +35,7 @@ pub(super) fn ports(used: &[UsedPort], settings: &Settings) -> Vec<Finding> {
 pub(super) fn firewall(firewall: &Firewall) -> Vec<Finding> {
     let mut problems: Vec<Finding> = firewall.obstacles.iter().map(dropped_packets).collect();
     if firewall.has_legacy_rules {
-        let message = "rules of iptables-legacy exist, and the ports between nodes can't be checked in them";
+        let message = "iptables-legacy has rules, and Skep can't check whether they block the ports between nodes";
         let advice = "See that they accept the ports of other nodes: iptables-legacy -S";
         problems.push(finding("firewall", Note, message, advice));
     }
@@ -99,7 +99,7 @@ pub(super) fn addresses(routes: &[HostRoute], settings: &Settings) -> Vec<Findin
     };
     if let Some(route) = routes.iter().find(is_behind_gateway) {
         let message = format!(
-            "the machine reaches {} through {}, and new overlay networks can get these addresses",
+            "the machine reaches {} through {}, and new overlay networks may overlap with this range",
             route.destination, route.link
         );
         let advice = "Choose a free range when you create the swarm: skep swarm init --default-addr-pool 10.200.0.0/16";

@@ -92,7 +92,7 @@ pub(super) fn clock(clock: &Clock) -> Vec<Finding> {
     }
     if clock.is_synchronized == Some(false) {
         let message =
-            "no time server keeps the clock right: nodes whose clocks differ refuse each other's certificates";
+            "the clock is not synchronized with NTP: nodes whose clocks differ refuse each other's certificates";
         let advice = "Install a client for time servers: apt-get install chrony, or timedatectl set-ntp true";
         problems.push(finding("clock", Warning, message, advice));
     }
@@ -124,10 +124,10 @@ pub(super) fn memory(memory: Memory) -> Vec<Finding> {
     let (total, available) = (size(memory.total), size(memory.available));
     let mut problems = Vec::new();
     if memory.total > 0 && memory.total < MEMORY_SMALL {
-        let message = format!("the machine has only {total}: enough for a worker with small containers");
+        let message = format!("the machine has only {total} of memory: enough for a worker with small containers");
         problems.push(finding("memory", Warning, message, "Use it as a worker, and set limits for containers."));
     } else if memory.total > 0 && memory.available < MEMORY_LOW {
-        let message = format!("only {available} of {total} are available");
+        let message = format!("only {available} of {total} of memory is available");
         problems.push(finding("memory", Warning, message, "End programs that are not needed, or add memory."));
     }
     or_ok("memory", problems, format!("{available} of {total} are available"))

@@ -144,7 +144,7 @@ fn each_problem_has_one_finding() -> Result<()> {
             |machine| machine.firewall = Some(Firewall { obstacles: Vec::new(), has_legacy_rules: true }),
             "firewall",
             Note,
-            "can't be checked",
+            "can't check whether",
             "iptables-legacy -S",
         ),
         row(
@@ -160,7 +160,7 @@ fn each_problem_has_one_finding() -> Result<()> {
         row(route("10.8.0.0/14", true), "addresses", Warning, "new overlay networks", "--default-addr-pool"),
         row(behind(Duration::from_secs(600)), "clock", Warning, "10 minutes behind", "Set the clock"),
         row(behind(Duration::from_secs(86400)), "clock", Error, "1440 minutes behind", "Set the clock"),
-        row(|machine| machine.clock.is_synchronized = Some(false), "clock", Warning, "no time server", "chrony"),
+        row(|machine| machine.clock.is_synchronized = Some(false), "clock", Warning, "not synchronized", "chrony"),
         row(disk(|disk| disk.free = 100 << 20), "disk", Error, "only 100 MiB", "skep system prune"),
         row(disk(|disk| disk.free = 1 << 30), "disk", Warning, "only 1.0 GiB", "skep system prune"),
         row(disk(|disk| disk.inodes = (1, 1000)), "disk", Warning, "only 1 free inodes", "skep system prune"),

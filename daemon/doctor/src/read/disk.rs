@@ -46,7 +46,7 @@ fn overlay(place: &Path) -> io::Result<()> {
     let [lower, upper, work] = ["lower", "upper", "work"].map(|name| place.join(name));
     for path in [&lower, &upper, &work] {
         fs::create_dir_all(path)
-            .map_err(|error| io::Error::other(format!("{} can't be created: {error}", path.display())))?;
+            .map_err(|error| io::Error::other(format!("failed to create {}: {error}", path.display())))?;
     }
     // Overlayfs marks removed directories with such attributes, and without them it only warns in the kernel's log.
     let marked = setxattr(&upper, "trusted.skep", b"1", XattrFlags::empty());

@@ -39,9 +39,12 @@ impl Kernel {
 fn single_entry(directory: &Path, prefix: &str) -> Result<PathBuf> {
     let entries = std::fs::read_dir(directory).with_context(|| directory.display().to_string())?;
     let mut found = entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
-    let first = found.next().with_context(|| format!("no {prefix}* in {}", directory.display()))?;
+    let first = found.next().with_context(|| format!("no file matches {prefix}* in {}", directory.display()))?;
     if found.next().is_some() {
-        bail!("several {prefix}* in {}: remove the directory and unpack one kernel there", directory.display());
+        bail!(
+            "several files match {prefix}* in {}: empty the directory and unpack one kernel into it",
+            directory.display()
+        );
     }
     Ok(first.path())
 }

@@ -102,7 +102,7 @@ impl Machine {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
-            .with_context(|| format!("start {EMULATOR}"))?;
+            .with_context(|| format!("failed to start {EMULATOR}"))?;
         Ok(Machine { emulator, directory })
     }
 

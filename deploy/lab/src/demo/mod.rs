@@ -57,7 +57,9 @@ pub fn start(exe: &Path, image: &Path, name: &str, nodes: usize, say: &mut dyn F
 
 fn plan(name: &str, nodes: usize) -> Result<Plan> {
     if !leftovers(name).is_empty() {
-        bail!("a lab named {name} is here already, and this would end it: skep lab down --name {name}");
+        bail!(
+            "lab {name} already exists, and the demo would destroy it; take it down first: skep lab down --name {name}"
+        );
     }
     Ok(Plan::new(name, nodes, nodes.min(3)))
 }
@@ -112,7 +114,7 @@ fn published(lab: &Lab, say: &mut dyn FnMut(&str)) -> Result<()> {
             let answer = lab.ask(OUTSIDE, address, REQUEST).with_context(|| format!("through {node}"))?;
             if answer.client != own {
                 bail!(
-                    "through {node}: task {} saw {} and not the client's address {own}",
+                    "request through {node}: task {} saw source address {} instead of the client's {own}",
                     answer.hostname,
                     answer.client
                 );
@@ -167,10 +169,10 @@ fn virtual_addresses(lab: &Lab, node: &str, service: &str) -> Result<Vec<String>
 
 /// A node is stopped; its tasks run elsewhere.
 fn node_lost(lab: &Lab, asked: &str, say: &mut dyn FnMut(&str)) -> Result<()> {
-    let victim = lab.nodes().pop().context("a lab has nodes")?;
+    let victim = lab.nodes().pop().context("the lab has no nodes")?;
     let lost = running(lab, asked, "web")?.into_iter().filter(|n| *n == victim).count();
     if lost == 0 {
-        bail!("{victim} runs no task of web whose move could be seen: tasks are not spread");
+        bail!("can't show a failover: no task of service web was scheduled on {victim}");
     }
     let begun = Instant::now();
     lab.kill(&victim)?;
@@ -197,7 +199,8 @@ fn restart(lab: &Lab, asked: &str, victim: &str, say: &mut dyn FnMut(&str)) -> R
 /// The leader is stopped; the next one accepts a service.
 fn leader_lost(lab: &Lab, say: &mut dyn FnMut(&str)) -> Result<()> {
     let list = lab.skep_ok("n1", &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"])?;
-    let leader = list.lines().find_map(|l| l.strip_suffix(" Leader")).context("no leader is listed")?.trim().to_owned();
+    let leader =
+        list.lines().find_map(|l| l.strip_suffix(" Leader")).context("`node ls` shows no leader")?.trim().to_owned();
     let managers: Vec<String> = list
         .lines()
         .filter_map(|l| l.split_once(' '))

@@ -45,7 +45,8 @@ pub(super) fn show(lab: &Lab, say: &mut dyn FnMut(&str)) -> Result<()> {
     let released = std::thread::scope(|scope| {
         let release = scope.spawn(|| deploy(&STACK.replace("RELEASE=1", "WHOAMI_FAILS=1")));
         while !release.is_finished() {
-            get(lab, "n1", &ca, "https://shop.test").context("a user has noticed the bad release")?;
+            get(lab, "n1", &ca, "https://shop.test")
+                .context("a request failed while the broken release was rolled out")?;
             requests += 1;
         }
         release.join().map_err(|_| anyhow!("the deployment has panicked"))?
@@ -66,7 +67,11 @@ pub(super) fn show(lab: &Lab, say: &mut dyn FnMut(&str)) -> Result<()> {
         (!String::from_utf8_lossy(&status).contains("not protected")).then_some(())
     })?;
     let victim = running(lab, "n1", "shop_db")?.pop().context("the database does not run")?;
-    let other = lab.nodes().into_iter().find(|node| *node != victim).context("there is no other node")?;
+    let other = lab
+        .nodes()
+        .into_iter()
+        .find(|node| *node != victim)
+        .context("the lab has no other node to move the database to")?;
     let begun = Instant::now();
     lab.kill(&victim)?;
     let visits = poll(STEP, super::REQUEST / 10, || count(&other))?;

@@ -24,7 +24,7 @@ pub fn check(state: &State, spec: &ServiceSpec) -> Result<(), Hinted> {
     record.revoked.iter().find(|grant| owners.needs(spec, grant)).map_or(Ok(()), |grant| {
         let (kind, value) = (word(grant.kind()), &grant.value);
         Err(Hinted::new(
-            format!("the grant of {kind} {value} was taken from stack {stack}"),
+            format!("the grant of {kind} {value} was revoked from stack {stack}"),
             format!("leave it out, or ask an administrator for: skep grant add {stack} --{kind} {value}"),
         ))
     })

@@ -34,11 +34,12 @@ pub(crate) fn check_images(state: &State, spec: &ServiceSpec, old: Option<&Servi
         {
             return Err(Hinted::new(
                 format!(
-                    "image {name} has code from a token of stack {builder}, and this service has rights or objects that such a \
-                     token can't have"
+                    "image {name} was built with a token of stack {builder}, but this service has privileges or \
+                     objects that such a token can't have"
                 ),
                 format!(
-                    "build it yourself, or trust those tokens with all that runs it: skep grant add {builder} --image {name}"
+                    "build it yourself, or trust those tokens with every service that uses the image: skep grant add \
+                     {builder} --image {name}"
                 ),
             ));
         }
@@ -58,8 +59,11 @@ fn check_registry(state: &State, spec: &ServiceSpec, image: &str) -> Result<(), 
     };
     publishers.filter_map(|service| service.spec().annotations().stack()).find(is_risk).map_or(Ok(()), |stack| {
         Err(Hinted::new(
-            format!("image {image} comes from port {port} of the nodes, which the tokens of stack {stack} control"),
-            format!("use another registry, or trust those tokens with all that runs its images: skep grant add {stack} --port {port}"),
+            format!("image {image} is pulled from node port {port}, which the tokens of stack {stack} control"),
+            format!(
+                "use another registry, or trust those tokens with every service that uses its images: skep grant \
+             add {stack} --port {port}"
+            ),
         ))
     })
 }
@@ -139,7 +143,7 @@ pub(crate) fn check_files(state: &State, spec: &ServiceSpec, old: Option<&Servic
             && old.is_none_or(|old| files(old.spec()).iter().all(|had| had.name_of_versions() != name))
         {
             return Err(Hinted::new(
-                format!("{name} belongs to stack {other}, whose tokens know its content"),
+                format!("{name} belongs to stack {other}, so holders of that stack's tokens may know its content"),
                 "choose another name",
             ));
         }
@@ -163,7 +167,7 @@ pub(crate) fn check_networks(state: &State, spec: &ServiceSpec, old: Option<&Ser
         if let Some(name) = specs.find_map(|own| owners.misleading_name(own, &network)) {
             return Err(Hinted::new(
                 format!(
-                    "on network {}, stack {other} has the name {name}, and its tokens would get the requests for it",
+                    "on network {}, stack {other} already uses the name {name}, so its services would get that traffic",
                     network.name()
                 ),
                 "remove that alias, host name or group, or use a network of no stack with a grant",
@@ -194,7 +198,8 @@ pub(crate) fn check_hosts(state: &State, spec: &ServiceSpec, old: Option<&Servic
         if let Some(host) = hosts(other).intersection(&added).find(|host| !is_granted(host)) {
             return Err(Hinted::new(
                 format!(
-                    "stack {stack} has a path of {host}, or gets it back if its update fails; its tokens could read all cookies"
+                    "stack {stack} serves a path on {host} (now or after a rollback), so its tokens could read all \
+                     cookies of that host"
                 ),
                 format!("remove it there, or share the name: skep grant add {stack} --host {host}"),
             ));

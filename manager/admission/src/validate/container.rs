@@ -55,7 +55,7 @@ fn check_program(container: &ContainerSpec) -> Result<(), Error> {
     // image's command name the program.
     let words = if container.command == [""] { &container.args } else { &container.command };
     if words.first().is_some_and(String::is_empty) {
-        return Err(invalid(field("Command"), "the program to be run has an empty name"));
+        return Err(invalid(field("Command"), "the command has an empty executable name"));
     }
     let dir = container.dir.as_str();
     if dir.is_empty() {

@@ -47,7 +47,7 @@ fn public_addresses(nodes: &[&Node]) -> Option<String> {
 
 /// Relays are no reason: they may only be needed because a firewall lacks the port of the tunnel.
 fn refuse_plain(nodes: &[&Node]) -> Option<Hinted> {
-    let refusal = |cause: String, hint| Some(Hinted::new(format!("the data path stays encrypted: {cause}"), hint));
+    let refusal = |cause: String, hint| Some(Hinted::new(format!("can't disable data path encryption: {cause}"), hint));
     if let Some(found) = matching(nodes, Node::is_behind_nat) {
         let hint = "remove these nodes, or let the managers reach their port 7946/tcp";
         return refusal(format!("nodes are behind NAT or a firewall ({found})"), hint);
@@ -57,7 +57,7 @@ fn refuse_plain(nodes: &[&Node]) -> Option<Hinted> {
 }
 
 fn refuse_encrypted(cluster: &Cluster, nodes: &[&Node]) -> Option<Hinted> {
-    let refusal = |cause: String, hint| Some(Hinted::new(format!("the data path stays plain: {cause}"), hint));
+    let refusal = |cause: String, hint| Some(Hinted::new(format!("can't enable data path encryption: {cause}"), hint));
     // A node that has never connected has no version.
     if let Some(found) = matching(nodes, |node| (1..TUNNEL_ADDRESSES).contains(&node.description().wire_version)) {
         return refusal(format!("nodes run an older version of Skep ({found})"), "upgrade or remove them first");

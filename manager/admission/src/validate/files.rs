@@ -71,10 +71,11 @@ fn check_mount(mount: &Mount) -> Result<(), Error> {
     if !right {
         let why = match mount.r#type() {
             MountType::Bind if source.is_empty() => format!("the bind mount at {target} needs a source"),
-            MountType::Bind => format!("`{source}` can't be mounted at {target}: it is no absolute path"),
+            MountType::Bind => format!("`{source}` can't be mounted at {target}: the source must be an absolute path"),
             MountType::Tmpfs => format!("the tmpfs at {target} can't have a source"),
             MountType::Volume => format!(
-                "`{source}` is no name of a volume: use 2 to 255 letters, digits and `_.-`, and begin with a letter or digit"
+                "`{source}` is not a valid volume name: use 2 to 255 letters, digits and `_.-`, and begin with a \
+                 letter or digit"
             ),
             MountType::Image => format!("the mount at {target} needs the name of an image as its source"),
         };
@@ -151,7 +152,7 @@ impl UsedPaths {
         }
         match self.0.insert(path, field) {
             None => Ok(()),
-            Some(other) if other == field => Err(invalid(field, format!("two have the target {target}"))),
+            Some(other) if other == field => Err(invalid(field, format!("the target {target} is used twice"))),
             Some(other) => Err(invalid(field, format!("the target {target} is used by one of {other} already"))),
         }
     }

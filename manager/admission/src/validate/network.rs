@@ -213,7 +213,7 @@ fn ipam(spec: &NetworkSpec) -> Result<(IpamConfig, Vec<IpamConfig>, IpamConfig),
     let first = v4.next().unwrap_or_default();
     let more: Vec<IpamConfig> = v4.collect();
     if !more.is_empty() && (first.subnet.is_empty() || more.iter().any(|config| config.subnet.is_empty())) {
-        return Err(invalid("IPAM.Config.Subnet", "each of several configurations needs a subnet"));
+        return Err(invalid("IPAM.Config.Subnet", "with several IPAM configurations, each one must specify a subnet"));
     }
     Ok((first, more, v6))
 }

@@ -20,7 +20,10 @@ pub fn notification_target(state: &State, request: &NotificationTarget) -> Resul
         return Err(invalid("Name", format!("a swarm has at most {MAX_TARGETS} targets: remove one first")));
     }
     if request.severity() == Severity::Notice {
-        return Err(invalid("Severity", "notices are not sent: use warning or critical"));
+        return Err(invalid(
+            "Severity",
+            "notifications are not available for the severity notice: use warning or critical",
+        ));
     }
     Ok(NotificationTarget {
         id: request.id.clone(),

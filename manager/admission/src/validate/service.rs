@@ -127,7 +127,7 @@ fn check_host_names(state: &State, task: &TaskSpec, old: Option<&Service>) -> Re
 fn check_job(spec: &mut ServiceSpec) -> Result<(), Error> {
     for (field, config) in [("UpdateConfig", &spec.update), ("RollbackConfig", &spec.rollback)] {
         if config.is_some() {
-            return Err(invalid(field, "a job is not updated step by step: leave it out"));
+            return Err(invalid(field, "jobs don't support rolling updates: remove this setting"));
         }
     }
     let restart = spec.task.get_or_insert_default().restart.get_or_insert_default();
@@ -255,7 +255,7 @@ fn check_task(task: &TaskSpec, global: bool) -> Result<(), Error> {
         check_placement(placement, global)?;
     }
     if [task.restart().delay_ns, task.restart().window_ns].into_iter().flatten().any(|time| !is_duration(time)) {
-        return Err(invalid("TaskTemplate.RestartPolicy", "delay and window lie between 0 and a year"));
+        return Err(invalid("TaskTemplate.RestartPolicy", "delay and window must be between 0 and one year"));
     }
     if let Some(driver) = &task.log_driver {
         check_log_driver(driver)?;

@@ -43,12 +43,12 @@ pub enum Error {
     #[error("subnet {wanted} overlaps with {other}, through which the containers of node {node} reach the outside")]
     Gateway { wanted: Ipv4Net, other: Ipv4Net, node: String },
     #[error(
-        "subnet {wanted} overlaps with {other}, a network of node {node}'s machine, which its containers could not reach any \
+        "subnet {wanted} overlaps with {other}, a local subnet of node {node}, which its containers could not reach any \
          more"
     )]
     Machine { wanted: Ipv4Net, other: Ipv4Net, node: String },
     #[error(
-        "this machine is on {machine}, which overlaps with {other} of network {network}: containers on both could not reach \
+        "this machine's subnet {machine} overlaps with {other} of network {network}, whose containers could not reach \
          the machines there"
     )]
     Joining { machine: Ipv4Net, other: Ipv4Net, network: String },
@@ -57,7 +57,7 @@ pub enum Error {
     #[error("no subnet is left in the default address pools")]
     NoSubnet,
     #[error(
-        "no subnet is left in the default address pools: {pool} overlaps with {other}, a network of node {node}'s machine"
+        "no subnet is left in the default address pools: {pool} overlaps with {other}, a local subnet of node {node}"
     )]
     CoveredPool { pool: Ipv4Net, other: Ipv4Net, node: String },
     #[error("all {} VXLAN network identifiers are in use", LAST_VNI - FIRST_VNI + 1)]

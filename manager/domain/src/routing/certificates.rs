@@ -282,10 +282,13 @@ pub enum RenewalError {
     #[error("{}", Hinted::new(format!("no service has the host name {_0}"), "\"skep route ls\" lists the names"))]
     Unknown(String),
     /// The name has no certificate, or one of the user.
-    #[error("{}", Hinted::new(format!("the managers get no certificates for {_0}"), "\"skep secret update\" replaces a certificate that you provided"))]
+    #[error("{}", Hinted::new(
+        format!("the certificate for {_0} is not managed by Skep"),
+        "\"skep secret update\" replaces a certificate that you provided",
+    ))]
     NotManaged(HostName),
     /// The CA would refuse the order.
-    #[error("the limits of the CA allow the next order for {host} in {minutes} minutes")]
+    #[error("can't request a certificate for {host} because of the CA's rate limits; try again in {minutes} minutes")]
     TooSoon {
         /// The name.
         host: HostName,

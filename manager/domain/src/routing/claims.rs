@@ -46,11 +46,11 @@ pub enum ClaimError {
     ShortName { name: String, full: String },
     #[error("{HTTP_CERTIFICATE} has no effect with {HTTP_TLS}=false")]
     WithoutTls,
-    #[error("{HTTP_REDIRECT} leads to the first name of {HTTP}, which can't be a wildcard")]
+    #[error("{HTTP_REDIRECT} redirects to the first host name in {HTTP}, so that name can't be a wildcard")]
     RedirectToWildcard,
-    #[error("{HTTP_DRAIN_TIMEOUT} and {HTTP_HOLD_TIMEOUT} are ten minutes at most")]
+    #[error("{HTTP_DRAIN_TIMEOUT} and {HTTP_HOLD_TIMEOUT} must be at most 10 minutes")]
     Timeout,
-    #[error("host names can lead to at most {MAX_OTHER_PORTS} further ports of a service")]
+    #[error("a service's host names can route to at most {MAX_OTHER_PORTS} additional ports")]
     TooManyPorts,
 }
 

@@ -415,7 +415,8 @@ fn refusal(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, slot:
         VolumeAffinity::Blocked(obstacle) => Some(obstacle),
         VolumeAffinity::Node(node, source) => {
             let node = state.node(&node).filter(|node| consumer.class().check(node).is_err())?;
-            let message = format!("{} is on node {}, which its constraints exclude", described(&source), node.name());
+            let message =
+                format!("{} is on node {}, which the service's constraints exclude", described(&source), node.name());
             Some(Hinted::new(message, format!("let the service run there, or {}", explain::way_out(&source))))
         }
     }

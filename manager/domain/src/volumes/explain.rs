@@ -70,7 +70,10 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
             format!("run `skep volume recover {id}`, or start with an empty one: skep volume rm {id}"),
         ),
         false => Hinted::new(
-            format!("volume {name} is missing: {why}, but the name exists on {}", holders(state, others)),
+            format!(
+                "volume {name} is missing: {why}; a volume with the same name exists on {}",
+                holders(state, others)
+            ),
             format!("choose the data to use: {adopt}"),
         ),
     }

@@ -11,7 +11,7 @@ pub enum MoveError {
     #[error("{}", Hinted::new(format!("volume {} not found", .0), "\"skep volume ls --all\" lists the volumes"))]
     NotFound(String),
     #[error("{}", Hinted::new(
-        format!("volume {} can't be restored while it is in use: only a plain volume of a single task can", .0),
+        format!("volume {} can't be restored while in use: that works only for a plain volume used by one task", .0),
         "stop its services and restore it with --force, or restore the backup into a new volume",
     ))]
     NotRestorable(String),
@@ -23,11 +23,14 @@ pub enum MoveError {
     OnEachNode { volume: String, service: String },
     #[error("service {service} mounts volume {volume} in several replicas")]
     SeveralReplicas { volume: String, service: String },
-    #[error("service {service} also uses {data} of node {node}, which can't move")]
+    #[error("service {service} also uses {data} on node {node}, and that data can't be moved")]
     Tied { service: String, data: String, node: String },
-    #[error("services tie volume {0} to more than {MAX_VOLUMES} others")]
+    #[error("volume {0} can't be moved: its services use more than {MAX_VOLUMES} other volumes that must move too")]
     TooManyVolumes(String),
-    #[error("{}", Hinted::new(format!("node {} takes part in {MAX_MOVES} moves", .0), "wait for one of them to finish"))]
+    #[error("{}", Hinted::new(
+        format!("node {} is at its limit of {MAX_MOVES} concurrent volume moves", .0),
+        "wait for one to finish",
+    ))]
     TooManyMoves(String),
     #[error("volume {volume} is on node {node} already")]
     SameNode { volume: String, node: String },
@@ -41,21 +44,39 @@ pub enum MoveError {
     NoCopy { volume: String, node: String },
     #[error("{}", Hinted::new(format!("node {node} lacks the newest data of volume {volume}"), adopt_hint(volume)))]
     Mismatch { volume: String, node: String },
-    #[error("{}", Hinted::new(format!("node {node} has other data under the name {volume}"), remove_hint(volume, node)))]
+    #[error("{}", Hinted::new(
+        format!("node {node} already has a different volume named {volume}"),
+        remove_hint(volume, node),
+    ))]
     Occupied { volume: String, node: String },
-    #[error("{}", Hinted::new(format!("node {node} has only the content that volume {volume} had at {time}, before it moved"), FORCE))]
+    #[error("{}", Hinted::new(
+        format!("node {node} has only an outdated copy of volume {volume}, from {time}, before the volume was moved"),
+        FORCE,
+    ))]
     Outdated { volume: String, node: String, time: String },
-    #[error("{}", Hinted::new(format!("node {node} has a new volume {volume}, and also keeps the content of {time}"), choice_hint(volume, node)))]
+    #[error("{}", Hinted::new(
+        format!("node {node} has two copies of volume {volume}: a new one, and one from {time}"),
+        choice_hint(volume, node),
+    ))]
     TwoCopies { volume: String, node: String, time: String },
     #[error("{}", Hinted::new(format!("the data of volume {volume} is on node {primary}, and the copy on node {node} may be older"), FORCE))]
     HasPrimary { volume: String, primary: String, node: String },
-    #[error("{}", Hinted::new(format!("volume {volume} is empty on node {node}, and node {retaining_node} keeps earlier content"), FORCE))]
+    #[error("{}", Hinted::new(
+        format!("volume {volume} is empty on node {node}, but node {retaining_node} still has its earlier data"),
+        FORCE,
+    ))]
     Empty { volume: String, retaining_node: String, node: String },
     #[error("{}", Hinted::new(format!("service {service} can't run on node {node}: {reason}"), PLACE))]
     NoPlace { service: String, node: String, reason: String },
-    #[error("{}", Hinted::new(format!("a service now also uses volume {}", .0), "move the volumes again"))]
+    #[error("{}", Hinted::new(
+        format!("a service started to use another volume, {}, during the move", .0),
+        "move the volumes again",
+    ))]
     Grown(String),
-    #[error("{}", Hinted::new(format!("job {} runs with the volume, and would be interrupted", .0), "try again when it completes"))]
+    #[error("{}", Hinted::new(
+        format!("job {} is using the volume and would be interrupted", .0),
+        "try again when it completes",
+    ))]
     JobRuns(String),
     #[error("{}", Hinted::new(format!("node {node} has the standby copy of volume {volume}, which may lack the last writes"), FORCE))]
     OnlyStandby { volume: String, node: String },

@@ -47,7 +47,10 @@ pub enum Error {
     #[error("secret {0} does not exist; create it with a line RESTIC_PASSWORD=…")]
     NoSecret(String),
     /// The tokens of a stack could read or replace the secret with this name.
-    #[error("secret {0} belongs to a stack, whose services could read all backups with it; create another one")]
+    #[error(
+        "secret {0} belongs to a stack, whose services could use it to read all backups; create a secret outside \
+             any stack"
+    )]
     SecretOfStack(String),
     /// A setting has an invalid value.
     #[error("invalid {0}: {1}")]

@@ -216,7 +216,7 @@ fn overlooked(state: &State, mounters: &Mounters<'_>, volume: &Volume) -> Option
     (!users.is_empty() && users.iter().all(|user| user.binding.reach == Reach::Cluster)).then(|| {
         Hinted::new(
             format!(
-                "volume {name} was created on {}, although {} had data with this name",
+                "volume {name} was created on {}, although {} already had a volume with this name",
                 volume.hostname,
                 node.name()
             ),

@@ -130,7 +130,7 @@ fn outdated_balancer(state: &State, node: &Node, service: &Service) -> Option<Fi
         return None;
     }
     let message = format!(
-        "{} is unreachable through node {}: its daemon is unresponsive, so requests still go to old tasks",
+        "{} is unreachable through node {}: the node's daemon is unresponsive, so requests still go to old tasks",
         service.name(),
         node.name()
     );

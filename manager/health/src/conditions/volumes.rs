@@ -163,9 +163,9 @@ fn last_move(
                 let purpose = if moving.to_subvolume { "for replication" } else { "to run without a standby" };
                 moving_finding(&format!("is being converted {purpose}")).notice()
             }
-            MovePurpose::Failover => {
-                moving_finding(&format!("is failing over to {target}: waiting for the primary's lease to expire"))
-            }
+            MovePurpose::Failover => moving_finding(&format!(
+                "is failing over to {target}: waiting until the old primary can no longer write"
+            )),
             MovePurpose::Restore => moving_finding("is being restored from a backup").notice(),
             MovePurpose::Recover => moving_finding(&format!("is being recovered on {target}")),
             MovePurpose::Move | MovePurpose::Adopt => moving_finding(&format!("is moving to {target}")).notice(),

@@ -61,7 +61,10 @@ pub enum Unprotected {
     Unconverted,
     #[error("no other node can be its standby (needs: active, matching constraints, btrfs, free space, name unused)")]
     NoNode,
-    #[error("no other node has {} free for its copy (its content, or the label skep.volume.size)", volumes::size(*.0))]
+    #[error(
+        "no other node has {} free for a standby copy (the volume's size, or its label skep.volume.size)",
+        volumes::size(*.0)
+    )]
     NoSpace(u64),
     #[error("its standby {0} is unreachable")]
     Away(String),
@@ -79,13 +82,11 @@ pub enum Unprotected {
     Pulling(String, String),
     #[error("its standby {0} can't pull the image {1}: {2}")]
     NoImage(String, String, String),
-    #[error(
-        "network {network} has {free} free addresses, and the tasks of its node may need {needed} after a failover"
-    )]
+    #[error("network {network} has only {free} free addresses, but a failover may need {needed}")]
     FewAddresses { network: String, free: u32, needed: usize },
     #[error("an automatic failover needs three reachable managers")]
     FewManagers,
-    #[error("its primary has no lease from {0} yet, so only a manual failover is possible")]
+    #[error("automatic failover is not ready yet: its primary node is waiting for confirmation from {0}")]
     Unfenced(String),
 }
 

@@ -37,9 +37,12 @@ pub(crate) struct LogPosition {
 /// What a log has lost, although it was durable.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DataLoss {
-    #[error("its last entry is {}, but {} was acknowledged: the disk has lost data", entry_name(*.found), entry_name(*.durable))]
+    #[error(
+        "the last entry on disk is {}, but {} was acknowledged: the disk has lost data",
+        entry_name(*.found), entry_name(*.durable)
+    )]
     Entries { found: Option<LogId>, durable: Option<LogId> },
-    #[error("the vote of term {term} is missing: the disk has lost data")]
+    #[error("the Raft vote for term {term} is missing: the disk has lost data")]
     Vote { term: u64 },
 }
 

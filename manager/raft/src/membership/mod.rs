@@ -193,7 +193,7 @@ impl Inner {
         self.wait_for_leader(&deadline).await?;
         let _guard = self.lock_changes(&deadline).await?;
         if id == self.config.node {
-            return Err(Error::Membership(format!("manager {id:x} leads again; try again")));
+            return Err(Error::Membership(format!("manager {id:x} became the leader again; retry the command")));
         }
         let is_voter = self.check_removal(id).await?;
         let ids = BTreeSet::from([id]);
@@ -393,7 +393,7 @@ impl Inner {
     async fn lock_changes(&self, deadline: &Deadline) -> Result<tokio::sync::MutexGuard<'_, ()>> {
         timeout_at(deadline.end, self.changes.lock())
             .await
-            .map_err(|_| deadline.timeout("waiting for another change of members"))
+            .map_err(|_| deadline.timeout("waiting for another manager to be added or removed"))
     }
 
     fn outcome_unknown(&self, deadline: &Deadline) -> Error {

@@ -25,7 +25,7 @@ pub(super) fn chunks(
             Ok((_, None)) => Some((Kind::End(v1::RaftSnapshotEnd { bytes }), None)),
             // Without the end message, the receiver refuses the snapshot.
             Err(e) => {
-                tracing::error!(error = %e, "a snapshot could not be sent, because it could not be read");
+                tracing::error!(error = %e, "failed to read the Raft snapshot for another manager");
                 None
             }
         }

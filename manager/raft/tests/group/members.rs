@@ -66,14 +66,14 @@ async fn a_manager_with_an_old_copy_of_its_log_stops() {
     cluster.stop().await;
 }
 
-/// A manager that has cancelled its join deletes its state, so it must not have a vote.
+/// A manager that no longer trying to join deletes its state, so it must not have a vote.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manager_that_has_cancelled_its_join_gets_no_vote() {
     let mut cluster = Cluster::start(1).await;
     cluster.add(2).await;
     assert!(cluster.raft(2).cancel_join());
     let refused = cluster.raft(1).add_member(2, &cluster.address(2)).await.unwrap_err();
-    assert!(refused.to_string().contains("has cancelled its join"), "{refused}");
+    assert!(refused.to_string().contains("no longer trying to join"), "{refused}");
     assert_eq!(cluster.raft(1).members().len(), 1);
     cluster.raft(1).propose(put("alone", "v"), LONG).await.unwrap();
     cluster.join(3).await;

@@ -106,7 +106,7 @@ fn a_job_is_not_updated_step_by_step_and_stays_a_job() {
     let mut w = Stepper::new(1);
     let wanted = job(Mode::GlobalJob(GlobalJob {}));
     let refused = w.create("job", ServiceSpec { update: Some(UpdateConfig::default()), ..wanted.clone() });
-    assert!(refused.unwrap_err().to_string().contains("not updated step by step"));
+    assert!(refused.unwrap_err().to_string().contains("support rolling updates"));
     w.create("job", wanted.clone()).unwrap();
     let service = w.service("job");
     let restart = service.spec().task().restart.unwrap();

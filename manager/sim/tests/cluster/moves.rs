@@ -567,7 +567,7 @@ fn snapshot_id(choice: &Choice) -> Option<&str> {
 fn a_recovery_takes_the_newest_copy_whose_origin_is_known() {
     let (mut w, version) =
         (world(), |identity: u32, epoch, generation| DataVersion::of_lineage(identity, epoch, generation));
-    assert!(LostVolumes::of(&w.state, "data").unwrap_err().message.contains("is not lost"));
+    assert!(LostVolumes::of(&w.state, "data").unwrap_err().message.contains("needs no recovery"));
     // The volumes were on node1 before. Both nodes lie about the version, and node2 has never had the volumes.
     for name in ["data", "log"] {
         let copies = vec![CopyRecord { node_id: "node1".into(), version: Some(version(1, 1, 5)) }];

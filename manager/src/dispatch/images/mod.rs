@@ -158,7 +158,9 @@ impl Images {
             // Detached: it ends at its deadline, and its result is only logged.
             tokio::spawn(async move {
                 let answer = tokio::time::timeout(DEADLINE, PeersClient::new(channel).want_image(request)).await;
-                if let Err(status) = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("it did not answer"))) {
+                if let Err(status) =
+                    answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the manager did not answer")))
+                {
                     let error = status.message();
                     tracing::debug!(manager.address = address, error, "a manager did not ask its nodes for an image");
                 }

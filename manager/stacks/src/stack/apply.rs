@@ -70,7 +70,7 @@ impl Goal<'_> {
     fn put_file(&self, batch: &mut StepBatch, file: &StackFile) -> Result<(), Stop> {
         let object = content::file_object(file);
         let Some(wanted) = FileVersion::by_id(&batch.state, file.kind(), &file.version_id) else {
-            let message = format!("the content of {object} in this revision no longer exists");
+            let message = format!("the version of {object} that this revision uses no longer exists");
             return Err(Error::refused(message, "deploy the files of that revision again").into());
         };
         if let Some(current) = FileVersion::current(&batch.state, file.kind(), &object.name) {
@@ -441,7 +441,7 @@ fn check_mode(object: &StackObject, old: &ServiceSpec, new: &ServiceSpec) -> Res
         return Ok(());
     }
     let hint = format!("remove it with \"skep service rm {}\" first, or give it another name in the file", object.name);
-    Err(Error::refused(format!("the mode of {object} can't be changed"), hint))
+    Err(Error::refused(format!("can't change the mode (replicated, global or job) of the existing {object}"), hint))
 }
 
 /// Refuses a network that lacks a protection which the revision asks for.
@@ -454,7 +454,7 @@ fn check_protection(object: &StackObject, existing: &NetworkSpec, wanted: &Netwo
     } else {
         return Ok(());
     };
-    let message = format!("{object} exists and is not {missing}, and networks can't be changed");
+    let message = format!("{object} exists and is not {missing}; an existing network can't be changed");
     Err(Error::refused(message, "give the network another name in the file"))
 }
 

@@ -56,7 +56,7 @@ pub(crate) fn create_automatic_revision(
     let prepared = prepare(state, &request, MANAGERS, now, ids)?;
     if prepared.answer.decision() != DeployDecision::Started {
         let hint = format!("review the plan and deploy it manually: skep stack deploy {}", stack.id);
-        return Err(Error::refused("the deployment needs a confirmation", hint));
+        return Err(Error::refused("the automatic deployment did not start: its changes need your confirmation", hint));
     }
     Ok((prepared, has_digest))
 }

@@ -104,7 +104,7 @@ fn check_awaited(services: &[StackService]) -> Result<(), Error> {
     match services.iter().find(|service| awaited.contains(service.name()) && !runs_once(service.spec())) {
         None => Ok(()),
         Some(endless) => Err(Error::refused(
-            format!("another service waits for service {} to complete, but that is not a one-time job", endless.name()),
+            format!("service {} is not a one-time job, but another service waits for it to complete", endless.name()),
             "make it a job without a schedule, or wait for another condition",
         )),
     }

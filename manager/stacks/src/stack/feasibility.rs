@@ -59,7 +59,10 @@ pub(super) fn check(
         let failure = |node: &Arc<Node>| template_failure(&preview.after, spec, node);
         let failures: Option<Vec<String>> = suitable().take(MAX_TEMPLATE_NODES).map(failure).collect();
         if let Some(why) = failures.iter().flatten().next() {
-            return Err(Error::refused(format!("service {name}: {why}"), "correct it, or remove its template_driver"));
+            return Err(Error::refused(
+                format!("service {name}: {why}"),
+                "correct the template, or remove template_driver",
+            ));
         }
         let (mut blocked, mut has_node) = (Vec::new(), false);
         let needs_all = is_global && skep_domain::defaults::update(spec.update.as_ref()).max_failure_ratio <= 0.0;

@@ -29,7 +29,8 @@ pub(super) fn keep_digests(
     given: &mut StackRevision,
 ) -> Result<(), Error> {
     if request.attempt != 0 && stack.deploying().is_some_and(history::delays_commits) {
-        let message = format!("stack {} is deploying a new image or setting, so the commit has to wait", stack.id);
+        let message =
+            format!("stack {} is deploying a new image or setting, so the Git commit can't be deployed yet", stack.id);
         return Err(Error::refused(message, format!("skep stack wait {}", stack.id)));
     }
     let mut names = followed_names(state, given);

@@ -282,7 +282,8 @@ fn check_skipped_jobs(preview: &Preview, revision: u64) -> Result<(), Error> {
     let is_skipped = |job: &&Arc<Service>| job.has_run && !job.removing && preview.changes_service(job.name());
     let Some(job) = preview.after.services().find(is_skipped) else { return Ok(()) };
     let message = format!(
-        "revision {revision} was never deployed completely, and a rollback would not run its job {}",
+        "can't roll back to revision {revision}: that revision never finished deploying, and a rollback would skip \
+         its job {}",
         job.name()
     );
     Err(Error::refused(message, "deploy the files of that revision again"))

@@ -255,7 +255,10 @@ fn edited(
     }
     let (mut summary, mut notes) = (Vec::<String>::new(), Vec::new());
     for edit in &request.edits {
-        let change = edit.change.as_ref().ok_or_else(|| Error::refused("an edit has no change", "give a value"))?;
+        let change = edit
+            .change
+            .as_ref()
+            .ok_or_else(|| Error::refused("no new value was given for the setting", "give a value"))?;
         for setting in targets(&stack.id, &document, &inputs.overrides, edit)? {
             let words = summarise(&setting, change);
             if !summary.contains(&words) {
@@ -375,7 +378,8 @@ fn set_value(document: &mut StackDocument, setting: &StackSetting, value: Option
         env_mut(document, &object.name).into_iter().for_each(|env| set_variable(env, &setting.variable, text));
         return Ok(());
     }
-    let value = value.ok_or_else(|| Error::refused(format!("{object} can't be unset"), "remove it from the files"))?;
+    let value =
+        value.ok_or_else(|| Error::refused(format!("{object} can't be unset"), "remove it from the Compose files"))?;
     data_mut(document, object).into_iter().for_each(|data| data.clone_from(value));
     Ok(())
 }

@@ -112,8 +112,10 @@ pub(super) fn run(
     let others = others.filter(|service| !service.removing && !is_listed(service.name()));
     let others: Vec<StackChange> = others.filter_map(|service| service_change(before, &after, &service)).collect();
     if !others.is_empty() && goal.content.services.len() + others.len() > MAX_OBJECTS {
-        let message =
-            format!("with the users of its secrets and configs, the stack has more than {MAX_OBJECTS} services");
+        let message = format!(
+            "the deployment affects more than {MAX_OBJECTS} services, including those outside the stack that \
+                use its secrets or configs"
+        );
         return Err(Error::refused(message, "give the secret or config another name in the file"));
     }
     changes.extend(others);

@@ -352,9 +352,9 @@ fn check_leftover_writers(
             let (name, former, data) = (wanted.name(), writer.service.name(), &writer.data);
             return Err(Error::refused(
                 format!(
-                    "services {name} and {former} would both write to {data}: {former} is not in the file, but still deployed"
+                    "can't deploy: {name} and {former} would both write to {data}, and {former} is no longer in the file"
                 ),
-                format!("with --prune, {name} starts after {former} stops; to run both, keep both in the file"),
+                format!("add --prune to remove {former} first, or put it back in the file to run both"),
             ));
         }
     }

@@ -58,7 +58,11 @@ impl State {
             Some(object::Kind::StackSource(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::NodeFacts(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::ServiceFailures(record)) => self.put_record(now, record, record.meta()),
-            None => Err(invalid(ObjectKind::Cluster, "", "this version does not know the kind of the object")),
+            None => Err(invalid(
+                ObjectKind::Cluster,
+                "",
+                "unknown object type; check that all managers run the same version of Skep",
+            )),
         }
     }
 
@@ -67,7 +71,7 @@ impl State {
         if let Some(old) = &old
             && old.id != cluster.id
         {
-            let message = format!("there is a cluster already: {}", old.id);
+            let message = format!("a swarm already exists, with id {}", old.id);
             return Err(refuse(RefusalReason::Exists, ObjectKind::Cluster, &cluster.id, message));
         }
         let meta = check(now, ObjectKind::Cluster, &cluster.id, cluster.meta(), old.as_deref().map(Cluster::meta))?;
@@ -90,7 +94,7 @@ impl State {
             && !is_manager(node)
             && !self.nodes().any(|other| other.id != node.id && is_manager(other))
         {
-            let message = "it is the last manager: promote another node first".to_owned();
+            let message = "this node is the last manager: promote another node first".to_owned();
             return Err(in_use(ObjectKind::Node, &node.id, message));
         }
         let meta = with_spec(now, meta, old.as_ref().is_some_and(|old| old.spec == node.spec));
@@ -201,7 +205,7 @@ impl State {
     /// One of them does not exist.
     pub fn check_references(&self, id: &ServiceId, task: &TaskSpec) -> Result<(), Refusal> {
         let missing = |kind: ObjectKind, reference: &str| {
-            let message = format!("the service names {} {reference}, which does not exist", kind.word());
+            let message = format!("the service refers to {} {reference}, which does not exist", kind.word());
             refuse(RefusalReason::NotFound, ObjectKind::Service, id.as_str(), message)
         };
         for network in task.networks.iter().filter(|network| network.target != HOST_NETWORK) {
@@ -233,11 +237,15 @@ impl State {
                 (&old.service_id, old.spec_version, old.slot) != (&task.service_id, task.spec_version, task.slot);
             let back = old.observed() > task.observed() || old.desired_state > task.desired_state;
             if moved || other || back || old.observed().is_terminal() {
-                let message = "a task keeps service, slot, spec and node, goes forward only, and is final once ended";
+                let message = "invalid task update: the task has ended, or the update reverts its state or changes its service, \
+                     slot, spec or node";
                 return Err(invalid(KIND, &task.id, message));
             }
         } else if !self.specs.contains_key(&spec) {
-            let message = format!("service {} has no spec of version {}", task.service_id, task.spec_version);
+            let message = format!(
+                "the task refers to a version of service {} that does not exist (version {})",
+                task.service_id, task.spec_version
+            );
             return Err(refuse(RefusalReason::NotFound, KIND, &task.id, message));
         }
         if task.node_id().is_some_and(|node_id| !self.nodes.contains_key(node_id)) {

@@ -98,13 +98,15 @@ impl State {
             | ObjectKind::NodeFacts
             | ObjectKind::ServiceFailures => Ok(()),
             ObjectKind::Node => match self.tasks_of_node(NodeId::new(id)).next() {
-                Some(task) => Err(in_use(kind, id, format!("task {} is still given to node {id}", task.id))),
+                Some(task) => Err(in_use(kind, id, format!("task {} is still assigned to node {id}", task.id))),
                 None => Ok(()),
             },
             ObjectKind::Service => {
                 let mut tasks = self.tasks_of_service(ServiceId::new(id));
                 match tasks.find(|task| task.desired_state() <= TaskState::Running && !task.observed().is_terminal()) {
-                    Some(task) => Err(in_use(kind, id, format!("task {} of service {id} is still wanted", task.id))),
+                    Some(task) => {
+                        Err(in_use(kind, id, format!("task {} of service {id} must be shut down first", task.id)))
+                    }
                     None => Ok(()),
                 }
             }

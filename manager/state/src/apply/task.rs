@@ -23,7 +23,7 @@ impl State {
         }
         if let Some(node_id) = &wanted.node_id {
             if !old.node_id.is_empty() && old.node_id != *node_id {
-                return Err(invalid(KIND, &old.id, format!("the task is given to node {} already", old.node_id)));
+                return Err(invalid(KIND, &old.id, format!("the task is already assigned to node {}", old.node_id)));
             }
             if !self.nodes.contains_key(NodeId::new(node_id)) {
                 return Err(not_found(ObjectKind::Node, node_id));
@@ -32,7 +32,11 @@ impl State {
         }
         if !wanted.networks.is_empty() && wanted.networks != old.networks {
             if old.observed() >= TaskState::Assigned && wanted.networks != old.networks_after_release() {
-                return Err(invalid(KIND, &old.id, "the addresses of a task stay as they are once a node has it"));
+                return Err(invalid(
+                    KIND,
+                    &old.id,
+                    "a task's IP addresses can't change after it is assigned to a node",
+                ));
             }
             new.networks.clone_from(&wanted.networks);
             self.check_addresses(KIND, &old.id, task_addresses(&new), &Owner::Task(old.id().to_owned()))?;
@@ -86,13 +90,14 @@ fn record_placement(old: &Task, new: &mut Task, now: CommandContext) {
 /// A worker may only report the status of its own tasks.
 fn check_reporter(wanted: &TaskChange, node_id: Option<&NodeId>) -> Result<(), Refusal> {
     if node_id != Some(NodeId::new(&wanted.reporter_node_id)) {
-        let message = format!("node {} reports on a task that it was not given", wanted.reporter_node_id);
+        let message =
+            format!("node {} reported the status of a task that is not assigned to it", wanted.reporter_node_id);
         return Err(invalid(KIND, &wanted.id, message));
     }
     let decides = wanted.desired_state.is_some() || wanted.deregister || wanted.withdraw || wanted.wait != 0;
     let judges = wanted.verified || wanted.health.is_some() || wanted.failure_reason.is_some();
     if decides || judges || wanted.node_id.is_some() || !wanted.networks.is_empty() {
-        return Err(invalid(KIND, &wanted.id, "a worker's report carries a status and nothing else"));
+        return Err(invalid(KIND, &wanted.id, "a worker can update only the status of a task"));
     }
     Ok(())
 }

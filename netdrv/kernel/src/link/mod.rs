@@ -46,7 +46,7 @@ const ATTEMPTS: usize = 8;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The object exists already.
-    #[error("{0}: it already exists")]
+    #[error("{0}: already exists")]
     AlreadyExists(String),
     /// The object or its link does not exist.
     #[error("{0}: no such object")]
@@ -79,7 +79,7 @@ pub enum Error {
         errno: Errno,
     },
     /// The objects changed during each attempt to list them; try again later.
-    #[error("{0}: the objects changed during each attempt to read them")]
+    #[error("{0}: the kernel's network configuration changed during each attempt to read it")]
     Interrupted(String),
     /// The kernel's answer had an unexpected type.
     #[error("{0}: unexpected answer from the kernel")]

@@ -91,7 +91,7 @@ fn volumes_are_backed_up_and_restored() -> Result<()> {
     fs::rename(&target, format!("{target}.away"))?;
     eventually("a failed backup", || {
         let history = cluster.skep("n2", &["volume", "inspect", "data"])?;
-        ensure!(history.contains("earlier backups is gone"), "{history}");
+        ensure!(history.contains("earlier backups is missing"), "{history}");
         Ok(())
     })?;
     cluster.skep("n1", &["backup", "disable", "--node", "n2", "data"])?;

@@ -144,12 +144,12 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
         ensure!(listed.lines().any(|line| line.contains("n5/spare") && line.contains("retained")), "{listed}");
         Ok(())
     })?;
-    refused(&cluster, "volume move --adopt spare n5", "before it moved")?;
+    refused(&cluster, "volume move --adopt spare n5", "only an outdated copy")?;
     // A task's new volume does not hide that copy.
     let reader = "--constraint node.hostname==n5 --mount source=spare,target=/spare,readonly busybox true";
     skep(&cluster, &format!("service create --name reader --mode global-job {reader}"))?;
     skep(&cluster, "service rm reader")?;
-    eventually("both copies", || refused(&cluster, "volume move --adopt spare n5", "also keeps the content"))?;
+    eventually("both copies", || refused(&cluster, "volume move --adopt spare n5", "has two copies of volume"))?;
     assert_eq!(skep(&cluster, "volume ls --all")?.matches("n5/spare").count(), 2);
     eventually("the removal of the new volume", || skep(&cluster, "volume rm n5/spare"))?;
     skep(&cluster, "volume move --adopt --force spare n5")?;

@@ -252,7 +252,7 @@ mod long {
               echo '<zone target="ACCEPT"><interface name="skepn+"/></zone>' >zones/trusted.xml"#)?;
         start_firewalld(&scene, "n1")?;
         sh("skep swarm init")?;
-        in_status(&scene, "zones/skep.xml is not Skep's file")?;
+        in_status(&scene, "zones/skep.xml has a name that Skep needs")?;
         sh("grep eth1 zones/skep.xml && ! ls policies | grep skep")?;
 
         // A restart ends the pause after a failure.

@@ -66,7 +66,7 @@ fn networks_grow_without_a_restart_or_a_failed_request() -> Result<()> {
                 on("n1", "network rm late")?;
                 anyhow::bail!("{subnet} was accepted");
             };
-            ensure!(format!("{error:#}").contains("a network of node n2's machine"), error);
+            ensure!(format!("{error:#}").contains("a local subnet of node n2"), error);
             Ok(())
         })?;
     }

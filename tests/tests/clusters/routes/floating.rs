@@ -136,9 +136,9 @@ fn an_address_that_cannot_be_taken_is_reported_and_a_hook_moves_a_routed_one() -
     };
     refused(&cluster, "n1", &set(&lab.address("n1")?), "that no node has")?;
     skep(&cluster, "n1", &set(&lab.address(OUTSIDE)?))?;
-    status_says("answers for it")?;
+    status_says("already in use by the machine")?;
     skep(&cluster, "n1", &set("203.0.113.9"))?;
-    status_says("no connected link")?;
+    status_says("no active network interface")?;
 
     let hook = lab.data_dir("n1").join("hook");
     std::fs::write(&hook, "#!/bin/sh\n[ \"$1\" != 203.0.113.9 ] || exit 7\n")?;

@@ -152,7 +152,7 @@ fn a_manager_that_others_cannot_reach_stays_alone_until_it_has_another_address()
     };
     nft("table inet test { chain input { type filter hook input priority 0; iifname eth0 tcp dport 2377 drop; }; }")?;
     let refused = cluster.skep("n1", &["node", "demote", "n1"]).expect_err("n2 can't be elected");
-    assert!(format!("{refused:#}").contains("the leader must stay a manager"), "{refused:#}");
+    assert!(format!("{refused:#}").contains("can't demote the leader"), "{refused:#}");
     assert_eq!(cluster.leader("n1")?, "n1");
     nft("delete table inet test")?;
     eventually("n1 is demoted", || cluster.skep("n2", &["node", "demote", "n1"]))?;

@@ -197,7 +197,7 @@ fn a_laptop_makes_a_swarm_of_an_empty_server(
     ensure!(said.contains(&format!("reach it at {}", cluster.lab.address(OUTSIDE)?)), "{said}");
     for flag in ["--autolock", "--disconnected-timeout 5m", "--data-path-port 4790"] {
         let said = laptop(&format!("{} {flag}; [ $? = 1 ]", init("dist")))?;
-        ensure!(said.contains("the flags are for a new swarm"), "{said}");
+        ensure!(said.contains("flags for a new swarm"), "{said}");
     }
     let said = laptop(&init("dist"))?;
     ensure!(said.contains("is a manager already") && said.contains("is selected"), "{said}");

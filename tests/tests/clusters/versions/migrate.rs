@@ -86,9 +86,7 @@ fn a_docker_swarm_continues_with_skep_and_returns() -> Result<()> {
     skep("volume create data")?;
     let other = Path::new(skep("volume inspect --format {{.Mountpoint}} data")?.trim()).join("other");
     fs::write(&other, "")?;
-    for (flags, reason) in
-        [(&[][..], "confirm with --yes"), (&["--yes"], "Skep has a volume of this name with content")]
-    {
+    for (flags, reason) in [(&[][..], "confirm with --yes"), (&["--yes"], "already has a non-empty volume")] {
         let refused = migrate(flags).err().context(reason)?.to_string();
         ensure!(refused.contains(reason) && other.exists() && content.exists(), "{refused}");
     }

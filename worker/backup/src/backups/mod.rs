@@ -112,7 +112,10 @@ impl Backups {
     pub fn open(engine: Engine, directory: &Path, hostname: &str) -> std::io::Result<Self> {
         let scratch = directory.with_extension("tmp");
         if let Err(error) = skep_tree::remove(&scratch) {
-            tracing::warn!(path = %scratch.display(), %error, "the files of an interrupted backup can't be removed");
+            tracing::warn!(
+                path = %scratch.display(), %error,
+                "failed to remove the temporary files of an interrupted backup"
+            );
         }
         let this = Self(Arc::new(Inner {
             scratch,
@@ -186,7 +189,9 @@ impl Backups {
     fn start(&self, volume: &str) -> Result<Busy> {
         let mut busy = self.0.busy.lock();
         if busy.contains_key(volume) {
-            return Err(Error::Conflict(format!("volume {volume} is being backed up or restored; wait for its end")));
+            return Err(Error::Conflict(format!(
+                "volume {volume} is being backed up or restored; wait until that finishes"
+            )));
         }
         busy.insert(volume.to_owned(), now_ns());
         Ok(Busy(self.clone(), volume.to_owned()))
@@ -218,15 +223,18 @@ fn failed(error: &std::io::Error) -> Error {
 /// Where a repository is, with its secrets: those of the request, else those in the plan's file.
 fn location(plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Location> {
     if plan.target.is_empty() {
-        return Err(Error::Invalid("the target of the backup is missing: a directory, or s3://BUCKET/PATH".to_owned()));
+        return Err(Error::Invalid("no backup target was given: specify a directory or s3://BUCKET/PATH".to_owned()));
     }
     let is_of_swarm = secrets.as_ref().is_some_and(|secrets| secrets.is_of_swarm);
     let (mut settings, source) = match secrets {
         Some(Secrets { values, .. }) => (values, if is_of_swarm { "the secret" } else { "the request" }.to_owned()),
         None => {
             let path = plan.env_file.as_str();
-            let unreadable =
-                |error| Error::Invalid(format!("{path}: {error}; the node needs this file, with {PASSWORD}"));
+            let unreadable = |error| {
+                Error::Invalid(format!(
+                    "failed to read {path}: {error}; this file must exist on the node and set {PASSWORD}"
+                ))
+            };
             (read_env(path).map_err(unreadable)?, path.to_owned())
         }
     };

@@ -47,7 +47,9 @@ impl Backups {
             return Err(Error::Conflict(format!("volume {volume} has no valid schedule")));
         };
         if self.0.busy.lock().len() >= MAX_PARALLEL {
-            return Err(Error::Conflict(format!("{MAX_PARALLEL} other backups or restores run on this node")));
+            return Err(Error::Conflict(format!(
+                "this node is already running {MAX_PARALLEL} backups or restores, the maximum"
+            )));
         }
         if self.is_settling() {
             command::container(&self.0.engine, volume, &plan).map_err(|error| Error::Conflict(error.to_string()))?;
@@ -76,7 +78,7 @@ impl Backups {
             let Some(Ok(now)) = stop.run_until_cancelled(spawn_blocking(move || this.failures())).await else { return };
             let blocked: Vec<_> = now.iter().filter(|failure| failure.started_ns == 0).collect();
             for FailedSchedule { volume, error, .. } in blocked.iter().filter(|new| !failed.borrow().contains(new)) {
-                tracing::error!(volume, error, "the scheduled backups of the volume can't begin");
+                tracing::error!(volume, error, "failed to start the volume's scheduled backups");
             }
             let pause = if awaits_container && self.is_settling() {
                 PENDING_INTERVAL

@@ -106,7 +106,10 @@ impl SwarmTarget {
 pub(super) fn require_shared(location: &Location) -> io::Result<()> {
     match Path::new(&location.target).ancestors().nth(2).filter(|top| top.is_absolute() && location.is_of_swarm) {
         Some(top) if !top.join("swarm/config").exists() => Err(io::Error::other(Hinted::new(
-            format!("on its node, {} is not the directory with the backups of the swarm", top.display()),
+            format!(
+                "{} on the volume's node is not the shared directory that holds the swarm's backups",
+                top.display()
+            ),
             "mount that directory on each node, or use a bucket",
         ))),
         _ => Ok(()),
@@ -136,7 +139,7 @@ impl Backups {
         let save = move |inner: &Inner, repository: &Repository| {
             require_own(repository, &content.id)?;
             if let Err(error) = images::reinstall(&store, &content.images, repository, inner.scratch()?.path()) {
-                tracing::warn!(%error, "an image that no node has can't be taken from an earlier backup");
+                tracing::warn!(%error, "an image is missing on all nodes and can't be restored from an earlier backup");
             }
             let scratch = inner.scratch()?;
             output::write(&mut repository.seal(&content.state)?.as_slice(), &scratch.path().join(STATE))?;
@@ -170,7 +173,8 @@ impl Backups {
     pub async fn load_swarm(&self, target: &SwarmTarget, prefix: String, store: Arc<Store>) -> Result<Vec<u8>> {
         let load = move |inner: &Inner, repository: &Repository| {
             let snapshot = repository.snapshots()?.into_iter().rfind(|snapshot| snapshot.id().starts_with(&prefix));
-            let snapshot = snapshot.ok_or_else(|| io::Error::other("the repository has no such backup of a swarm"))?;
+            let snapshot = snapshot
+                .ok_or_else(|| io::Error::other("the requested swarm backup was not found in the backup repository"))?;
             let scratch = inner.scratch()?;
             repository.restore(&snapshot, scratch.path())?;
             let state = repository.unseal(&std::fs::read(scratch.path().join(STATE))?)?;
@@ -200,5 +204,8 @@ fn require_own(repository: &Repository, id: &str) -> io::Result<()> {
         return Ok(());
     }
     let hint = "use another place, or bring that swarm back with \"skep swarm restore\"";
-    Err(io::Error::new(io::ErrorKind::InvalidData, Hinted::new("the target has the backups of another swarm", hint)))
+    Err(io::Error::new(
+        io::ErrorKind::InvalidData,
+        Hinted::new("the backup target already contains another swarm's backups", hint),
+    ))
 }

@@ -33,7 +33,7 @@ impl Repository {
             None => {
                 tracing::warn!(
                     volume = name,
-                    "the repository lacks data; its index is repaired, and all files are read"
+                    "data is missing from the backup repository; repairing its index and making a full backup"
                 );
                 self.with_lock(true, || self.repair_index())?;
                 attempt(true)?.ok_or_else(|| invalid("the repository lacks data that was just written to it"))?
@@ -85,7 +85,7 @@ impl Repository {
             return Ok(None);
         }
         backend.check()?;
-        let (id, sealed) = sealed.ok_or_else(|| io::Error::other("no snapshot was made"))?;
+        let (id, sealed) = sealed.ok_or_else(|| io::Error::other("the backup ended without creating a snapshot"))?;
         backend.store.write(&FileKind::Snapshot.path(&id), sealed)?;
         Ok(Some(Snapshot::new(id.into(), file)))
     }

@@ -62,7 +62,9 @@ impl Backend {
     }
 
     pub(super) fn cipher(&self) -> io::Result<&Cipher> {
-        self.cipher.get().ok_or_else(|| io::Error::other("the repository is not open"))
+        self.cipher
+            .get()
+            .ok_or_else(|| io::Error::other("internal error: the backup repository was used before its key was loaded"))
     }
 
     /// Makes all further work on the repository fail with this error.

@@ -212,7 +212,7 @@ impl FileStore for Bucket {
     fn write(&self, path: &str, content: Vec<u8>) -> io::Result<()> {
         match self.request(path, &Action::Put(content))? {
             Some(_) => Ok(()),
-            None => Err(io::Error::other(format!("bucket {} refuses {path}", self.address.name()))),
+            None => Err(io::Error::other(format!("bucket {} rejected the upload of {path}", self.address.name()))),
         }
     }
 

@@ -43,7 +43,7 @@ impl Repository {
             self.reopen(stop)?.remove_unused_packs(has_unused_data)
         });
         if let Err(error) = result {
-            tracing::warn!(repository = self.location.target, %error, "the data of failed backups can't be removed now");
+            tracing::warn!(repository = self.location.target, %error, "failed to remove data left by failed backups");
         }
     }
 

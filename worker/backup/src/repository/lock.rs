@@ -70,7 +70,7 @@ impl Lock {
 impl Drop for OwnLock<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.repository.backend.store.remove(&FileKind::Lock.path(&self.id)) {
-            tracing::warn!(%error, "the lock of the repository can't be removed; it expires after 30 minutes");
+            tracing::warn!(%error, "failed to unlock the backup repository; the lock expires after 30 minutes");
         }
         HELD.lock().remove(&self.id);
     }
@@ -143,7 +143,7 @@ impl Repository {
             }
             let pause = pauses.next().unwrap_or(LAST_PAUSE);
             if pause <= FIRST_PAUSE {
-                tracing::warn!(reason = waiting.message, "a backup or restore waits");
+                tracing::warn!(reason = waiting.message, "a backup or restore is waiting for the repository lock");
             }
             context.progress.send_modify(|progress| progress.waiting = Some(waiting.to_string()));
             context.pause(pause)?;

@@ -250,7 +250,7 @@ impl Repository {
     /// Calls `work` with threads of its own. In the library's global pool, a slow repository would block all others,
     /// and a panic would end the daemon.
     fn isolated<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-        let panicked = || invalid("the repository has invalid content; `restic check` names it");
+        let panicked = || invalid("the repository has invalid content; run `restic check` for details");
         let backend = Arc::clone(&self.backend);
         let pool = rayon::ThreadPoolBuilder::new()
             .num_threads(THREADS)

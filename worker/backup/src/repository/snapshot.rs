@@ -122,7 +122,10 @@ impl Repository {
         if self.data_version.zip(last).is_some_and(|(own, last)| own.identity == last.identity && !own.continues(last))
         {
             let hint = format!("restore that backup, or continue with this data: skep backup create {name}");
-            return Err(invalid(Hinted::new("it has older data than its last backup", hint)));
+            return Err(invalid(Hinted::new(
+                "can't back up the volume: its data is older than the data in its last backup",
+                hint,
+            )));
         }
         Ok(())
     }
@@ -143,7 +146,7 @@ impl Repository {
             let is_earlier =
                 |snapshot: &&Snapshot| snapshot.volume_created.map_or(snapshot.time < created, |own| own != created);
             let message = format!(
-                "volume {name} was created again at {created:.0}, and there are backups from before and after that"
+                "volume {name} was recreated at {created:.0}, and both the old and the new volume have backups"
             );
             Some((others.iter().rfind(is_earlier)?, message))
         });

@@ -119,7 +119,7 @@ impl Directory {
             let error = match receiver.recv_timeout(CANCEL_INTERVAL) {
                 Ok(Ok(result)) => return Ok(result),
                 Ok(Err(error)) => error,
-                Err(RecvTimeoutError::Disconnected) => io::Error::other("its thread has ended"),
+                Err(RecvTimeoutError::Disconnected) => io::Error::other("the I/O thread exited unexpectedly"),
                 Err(_) if started.elapsed() > TIMEOUT => io::Error::other("the file system is not responding"),
                 Err(_) if started.elapsed() > CANCELLED_TIMEOUT && self.stop.is_cancelled() => cancelled(),
                 Err(_) => continue,
@@ -219,12 +219,15 @@ fn list(directory: &Path, found: &mut Vec<Listed>) -> io::Result<()> {
                 let size = u32::try_from(about.len()).unwrap_or(u32::MAX);
                 found.push(Listed { id, size, modified: about.modified().ok() });
             }
-            Ok(_) => tracing::warn!(path = %path.display(), "this is not a regular file, and is ignored"),
+            Ok(_) => tracing::warn!(
+                path = %path.display(),
+                "ignored an entry in the backup repository: not a regular file"
+            ),
             Err(error) if is_missing(&error) => {}
             Err(error) => return Err(error),
         }
         if found.len() > MAX_FILES {
-            return Err(invalid("it has too many files"));
+            return Err(invalid("the directory has too many files"));
         }
     }
     Ok(())

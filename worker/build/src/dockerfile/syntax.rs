@@ -99,7 +99,7 @@ pub enum DurationError {
     Malformed,
     #[error("it can't be less than 1ms")]
     TooShort,
-    #[error("it is too long")]
+    #[error("the duration is too long")]
     TooLong,
 }
 
@@ -120,6 +120,6 @@ pub enum MountError {
     Sharing(String),
     #[error("a mount needs a target: add target=/path")]
     NoTarget,
-    #[error("a mount of this type has no {0}")]
+    #[error("this mount type does not support the option {0}")]
     NotForType(&'static str),
 }

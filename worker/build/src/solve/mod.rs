@@ -237,7 +237,7 @@ impl Drop for DropStages {
 /// Stores results in the build cache.
 fn remember(workspace: &Workspace, results: &[(Digest, CacheEntry)]) {
     if let Err(error) = workspace.remember(results) {
-        tracing::warn!(%error, "the results of build steps were not stored in the build cache");
+        tracing::warn!(%error, "failed to write to the build cache");
     }
 }
 
@@ -278,7 +278,7 @@ impl Context {
 
     fn finish(&self, state: &StageState) -> Result<Built, Error> {
         let wrong = |error: &dyn std::error::Error| {
-            Error::Invalid(format!("the image can't be stored: {}", skep_common::error_chain(error)))
+            Error::Invalid(format!("failed to store the image: {}", skep_common::error_chain(error)))
         };
         let configuration = |steps: &[CachedStep]| {
             let mut image = state.image.clone();
@@ -325,7 +325,7 @@ impl Context {
     /// Waits until a stage is built.
     async fn finished_stage(&self, index: usize) -> Result<Arc<StageState>, Error> {
         let stage = self.stages.lock().get(index).cloned();
-        stage.ok_or_else(|| Error::Invalid(format!("stage {index} does not exist any more")))?.await
+        stage.ok_or_else(|| Error::Invalid(format!("internal error: build stage {index} no longer exists")))?.await
     }
 
     /// The files of a stage, an image or a context.
@@ -334,7 +334,9 @@ impl Context {
             Origin::Context(NamedContext::Directory(path)) => return Ok(Files::Directory(path.clone())),
             Origin::Scratch => Snapshot::default(),
             Origin::Stage(index) if *index < stage => self.finished_stage(*index).await?.files.clone(),
-            Origin::Stage(index) => return Err(Error::Invalid(format!("stage {index} comes later"))),
+            Origin::Stage(index) => {
+                return Err(Error::Invalid(format!("stage {index} can't be used before it is defined")));
+            }
             Origin::Image(name) | Origin::Context(NamedContext::Image(name)) => {
                 self.image(name, &self.plan.stages[stage].platform).await?.1
             }
@@ -453,7 +455,7 @@ impl Context {
             Origin::Context(NamedContext::Directory(_)) => {
                 let base = &self.plan.file.stages[index].base;
                 return Err(Error::Invalid(format!(
-                    "{base} is a directory: a stage can't begin with it, only copy from it"
+                    "build context {base} is a directory: use it with COPY --from, not with FROM"
                 )));
             }
         };

@@ -158,7 +158,7 @@ impl Execs {
             let old = all.iter().find(|(_, entry)| over(entry)).or_else(|| all.iter().find(|(_, entry)| idle(entry)));
             let old = old.map(|(id, _)| id.clone());
             let old = old.ok_or_else(|| {
-                Error::conflict(format!("{MAX_EXECS} programs were started with exec on this node"), "end some first")
+                Error::conflict(format!("too many exec sessions on this node (limit: {MAX_EXECS})"), "end some first")
             })?;
             all.remove(&old);
         }
@@ -352,7 +352,7 @@ impl Containers {
         };
         let thread = wants_streams.then(connect).transpose().map_err(|error| {
             entry.ended(126);
-            Error::failed("the program's streams can't be read", &error)
+            Error::failed("failed to attach to the command's input and output", &error)
         })?;
         *entry.process.lock() = exec.process();
         self.emit(&entry.container, Action::ExecStart { exec_id: id.to_owned(), command: shown(&wanted.args) });

@@ -360,7 +360,7 @@ impl Containers {
             Ok(stream) => Ok(Attachment::connected_to(stream, Arc::clone(&entry))),
             // The container has just exited.
             Err(skep_runtime::Error::NotRunning(_)) => Ok(Attachment::waiting(Arc::clone(&entry), wanted)),
-            Err(error) => Err(Error::failed("the container's streams can't be opened", &error)),
+            Err(error) => Err(Error::failed("failed to attach to the container's input and output", &error)),
         }
     }
 

@@ -117,8 +117,8 @@ impl ContainerEntry {
                 Phase::Removed => Error::container(name),
                 _ => Error::Failed(
                     Hinted::new(
-                        format!("container {name} is not supervised now"),
-                        "wait for the daemon, and try again",
+                        format!("container {name} is temporarily unavailable"),
+                        "the daemon may be starting or stopping; try again",
                     )
                     .into(),
                 ),

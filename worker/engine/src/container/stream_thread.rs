@@ -39,7 +39,7 @@ pub(super) fn admit(container: &str, now: Instant) -> io::Result<()> {
     let blocked = cancelled.iter().filter(|(_, at, thread)| now >= *at + END_TIMEOUT && !thread.is_finished());
     let own = blocked.clone().filter(|(id, ..)| id == container).count();
     if own >= MAX_OF_CONTAINER || (own > 0 && blocked.count() >= MAX_OF_NODE) {
-        let text = format!("container {container} blocks the streams of earlier programs; restart it");
+        let text = format!("earlier exec streams of container {container} are stuck; restart the container");
         return Err(io::Error::other(text));
     }
     Ok(())

@@ -73,7 +73,7 @@ pub(crate) async fn connect(runtime: &Runtime, id: &str, waiting: Vec<WaitingCli
     for WaitingClient { wanted, client } in waiting {
         match runtime.attach(id, wanted).await {
             Ok(stream) => drop(client.send(stream)),
-            Err(error) => tracing::warn!(container.id = id, %error, "a client can't be attached"),
+            Err(error) => tracing::warn!(container.id = id, %error, "failed to attach a client to the container"),
         }
     }
 }

@@ -47,7 +47,7 @@ impl Containers {
     pub fn outgoing_volume(&self, name: &str, is_last: bool) -> Result<PathBuf> {
         let volumes = &self.0.volumes;
         if !volumes.find(name)?.options.is_empty() {
-            let text = format!("volume {name} has driver options, so its content is not the node's to move");
+            let text = format!("volume {name} has driver options, so its data can't be moved to another node");
             return Err(Error::conflict(text, "create it on the other node, and use \"skep volume move --adopt\""));
         }
         let opened = volumes.opened_by(name);
@@ -103,7 +103,7 @@ impl Containers {
         let names: Option<Vec<String>> = self.0.volumes.users(volume).iter().map(ended_task).collect();
         match (refusal, names) {
             (Error::Conflict(message), Some(names)) if !names.is_empty() => {
-                let hint = "only ended tasks have it; if no service needs its data, remove them first";
+                let hint = "only stopped tasks use it; if no service needs its data, remove them first";
                 Error::conflict(message, format!("{hint}: skep rm {}", names.join(" ")))
             }
             (refusal, _) => refusal,

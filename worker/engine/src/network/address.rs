@@ -23,9 +23,8 @@ pub(crate) fn free_subnet(taken: &[Ipv4Net], pools: &[Pool]) -> Result<Ipv4Net> 
     let is_free = |subnet: &Ipv4Net| !taken.iter().any(|other| subnet.overlaps(other));
     let mut chosen = pools.iter().filter_map(|pool| pool.base.subnets(pool.size).ok()).flatten();
     let free = if pools.is_empty() { private().find(is_free) } else { chosen.find(is_free) };
-    let subnet = free.ok_or_else(|| {
-        Error::conflict("every subnet that a new network could take overlaps one in use", "give one with --subnet")
-    })?;
+    let subnet =
+        free.ok_or_else(|| Error::conflict("no free subnet is left for a new network", "give one with --subnet"))?;
     Ok(subnet.with_addr(subnet.host()))
 }
 

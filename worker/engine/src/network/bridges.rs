@@ -54,7 +54,10 @@ impl LocalNetworks {
     pub(crate) fn open(dir: &Path, reserved: Vec<Ipv4Net>, settings: NetworkSettings) -> Result<Self> {
         let (records, stored) = Records::<LocalNetwork>::open(dir.join("networks"), |network| &network.id)?;
         for id in stored.lost {
-            tracing::error!(network.id = id, "this network is lost; create it again, and connect its containers");
+            tracing::error!(
+                network.id = id,
+                "the network's metadata was lost; create the network again, and reconnect its containers"
+            );
             records.remove(&id)?;
         }
         let networks = stored.found.into_iter().map(|network| (network.id.clone(), Arc::new(network))).collect();
@@ -191,7 +194,7 @@ impl LocalNetworks {
         let has_it =
             |other: &&Arc<LocalNetwork>| !other.config_only && bridge_options::link_name(&other.options) == Some(link);
         if let Some(other) = others.find(has_it) {
-            return Err(Error::Conflict(format!("bridge {link} is that of network {} already", other.name)));
+            return Err(Error::Conflict(format!("bridge {link} is already used by network {}", other.name)));
         }
         match links.get(link) {
             Some(false) => Err(Error::Conflict(format!("network interface {link} of this node is not a bridge"))),

@@ -281,7 +281,7 @@ impl NodeNetwork {
         let has_balancers = !open_in(&config.run_dir.join("balancers")).is_empty();
         let remains = has_balancers || open_in(&sandboxes).iter().any(|id| !is_local(id));
         let driver = Driver::start(config, desired.subscribe())
-            .map_err(|error| Error::failed("the network of this node can't be managed", &error))?;
+            .map_err(|error| Error::failed("failed to start this node's network driver", &error))?;
         let swarm = if in_swarm && remains { SwarmPart::Unknown } else { SwarmPart::Absent };
         let parts = Mutex::new(Parts { swarm, ..Parts::default() });
         let (addresses, managers, resumes) = (watch::Sender::new(()), watch::Sender::new(None), in_swarm.into());
@@ -404,7 +404,10 @@ impl NodeNetwork {
         let left = status.wait_for(|status| status.applied > 0 && status.swarm.is_none());
         if !matches!(tokio::time::timeout(within, left).await, Ok(Ok(_))) {
             let error = status.borrow().last_error.clone();
-            tracing::warn!(error, "the swarm's networks are not removed from this node yet; the driver goes on trying");
+            tracing::warn!(
+                error,
+                "timed out while removing the swarm's networks from this node; retrying in the background"
+            );
         }
     }
 
@@ -421,7 +424,7 @@ impl NodeNetwork {
     pub(crate) fn attach_confined(&self, id: &str, sandbox: ConfinedSandbox) -> Result<()> {
         self.change(|parts| {
             if !matches!(&parts.swarm, SwarmPart::Known(desired) if !desired.nodes.addresses.is_empty()) {
-                let text = "a token's build step can't run before this node knows the addresses of all nodes";
+                let text = "a build started with a token can't run until this node has the addresses of all nodes";
                 return Err(Error::Unavailable(format!("{text}; try again, or complete the upgrade of the managers")));
             }
             let local = parts.local.get_or_insert_default();

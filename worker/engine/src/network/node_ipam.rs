@@ -62,7 +62,10 @@ impl Networks {
             crate::network::attach::forget_unused(local);
         });
         if let Err(error) = tasks.records.remove(task_id.as_str()) {
-            tracing::warn!(task.id = %task_id, %error, "the record of the task's addresses stays until the daemon starts again");
+            tracing::warn!(
+                task.id = %task_id, %error,
+                "failed to remove the task's address file; the next daemon start removes it"
+            );
         }
     }
 
@@ -73,7 +76,10 @@ impl Networks {
         tasks.by_task.lock().retain(|task_id, record| {
             let shown = open.contains(task_id).then(|| add_to_desired(local, record, &self.local));
             if let Some(Err(error)) = &shown {
-                tracing::error!(task.id = %task_id, %error, "the task's network can't be restored");
+                tracing::error!(
+                    task.id = %task_id, %error,
+                    "failed to restore the task's network after the daemon restart"
+                );
             }
             if !matches!(shown, Some(Ok(()))) {
                 drop(tasks.records.remove(task_id.as_str()));
@@ -128,7 +134,7 @@ fn add_to_desired(local: &mut Local, record: &LocalContainer, networks: &LocalNe
         if let Some(direct) = shown.direct() {
             check_parent(&direct.parent)?;
         }
-        let address = at.address.parse().map_err(|error| Error::failed("the address of a task", &error))?;
+        let address = at.address.parse().map_err(|error| Error::failed("invalid IP address for the task", &error))?;
         attachments.insert(network.id.clone(), Attachment { address, mac: None, link: 0, aliases: Vec::new() });
         local.networks.insert(network.id, Arc::new(shown));
     }

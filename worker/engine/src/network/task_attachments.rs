@@ -24,7 +24,7 @@ impl TaskAttachments {
         for task_id in stored.lost {
             tracing::error!(
                 task.id = task_id,
-                "the task's record is damaged; its addresses may be given to other tasks"
+                "the task's network metadata is damaged; its IP addresses may be given to other tasks"
             );
             records.remove(&task_id)?;
         }

@@ -57,7 +57,7 @@ impl Volumes {
         }
         let (this, name, now_ns) = (self.clone(), volume.name.clone(), unix_ns(SystemTime::now()));
         if let Ok(Err(error)) = spawn_blocking(move || this.change(&name, |volume| volume.left_ns = now_ns)).await {
-            tracing::warn!(volume = volume.name, %error, "the volume's record can't be changed");
+            tracing::warn!(volume = volume.name, %error, "failed to update the volume's metadata");
         }
         Some(now_ns)
     }

@@ -150,7 +150,10 @@ impl VolumeContent {
         }
         // This is the old content, or an incomplete new one.
         if let Err(error) = skep_tree::remove(&replacement) {
-            tracing::warn!(path = %replacement.display(), %error, "the directory can't be removed");
+            tracing::warn!(
+                path = %replacement.display(), %error,
+                "failed to remove a temporary directory after a volume restore"
+            );
         }
         result.and_then(|result| self.volumes.accept_restored(name).map(|()| result))
     }
@@ -174,7 +177,10 @@ fn clear(directory: &Path) {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     for entry in entries {
         if let Err(error) = skep_tree::remove(&entry.path()) {
-            tracing::warn!(path = %entry.path().display(), %error, "an incomplete restore can't be removed");
+            tracing::warn!(
+                path = %entry.path().display(), %error,
+                "failed to remove the files of an incomplete volume restore"
+            );
         }
     }
 }

@@ -26,7 +26,8 @@ impl Volumes {
     fn admit(&self, service: &str, mount: &Mount) -> Result<()> {
         let (name, claim) = (&mount.source, self.claim(&mount.source));
         if !admits(&claim, self.find(name)?.data_version) {
-            let message = format!("volume {name} has other or older data than its tasks have last used");
+            let message =
+                format!("the data in volume {name} is older than, or differs from, the data that its tasks last used");
             return Err(Error::conflict(message, "\"skep status\" on a manager shows your choices"));
         }
         self.advance_data_version(name, VolumeUse::StartOrEnd);
@@ -49,7 +50,7 @@ impl Volumes {
             }
         });
         if let Err(error) = changed {
-            tracing::warn!(volume = mount.source, %error, "the volume's plan for backups can't be changed");
+            tracing::warn!(volume = mount.source, %error, "the volume's backup settings can't be updated");
         }
     }
 

@@ -86,7 +86,7 @@ impl ImageUsage {
 /// removed snapshot is freed, so there has to be room for that in advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the primary paused it: snapshots need {} MiB of free space, and {} MiB are free; it resumes when there is room",
+    "replication is paused until the primary has more disk space: snapshots need {} MiB, and {} MiB are free",
     .needed.div_ceil(1 << 20),
     .free >> 20
 )]

@@ -123,7 +123,10 @@ impl Volumes {
         if self.0.leases.known.lock().get(name).is_none_or(|(_, deadline)| *deadline > Fence::now()) {
             return Ok(());
         }
-        let hint = "it may have taken over; this node has to reach it, or a manager";
-        Err(Error::conflict(format!("volume {name} has no lease from its standby"), hint))
+        let hint = "the standby may have taken over; check the connection to the standby node or a manager";
+        Err(Error::conflict(
+            format!("volume {name} can't be used until its standby confirms that this node is the primary"),
+            hint,
+        ))
     }
 }

@@ -111,7 +111,8 @@ impl Volumes {
         let (records, stored) = Records::<LocalVolume>::open(data_dir.join("volume-records"), |volume| &volume.name)?;
         let leases =
             leases::Leases::open(run_dir, stored.found.iter().map(|volume| (&volume.name, volume.lease_epoch)));
-        let leases = leases.map_err(|error| Error::failed("the leases of volumes can't be read", &error))?;
+        let leases =
+            leases.map_err(|error| Error::failed("the failover state of the volumes can't be read", &error))?;
         let pool = pool::SubvolumePool::open(&dir);
         let volumes: BTreeMap<_, _> =
             stored.found.into_iter().map(|volume| (volume.name.clone(), Arc::new(volume))).collect();
@@ -119,7 +120,7 @@ impl Volumes {
         let table = Mutex::new(VolumeTable { volumes, ..VolumeTable::default() });
         let all = Self(Arc::new(Inner { dir, records, table, swarm, observer, pool, leases }));
         if let Err(error) = all.remove_temporary_snapshots() {
-            tracing::warn!(%error, "the snapshots of an earlier daemon can't be removed");
+            tracing::warn!(%error, "failed to remove temporary volume snapshots from before the daemon restart");
         }
         stored.lost.iter().try_for_each(|name| all.restore(name))?;
         all.load_frozen();
@@ -139,10 +140,13 @@ impl Volumes {
         self.0.records.remove(name)?;
         let has_content = std::fs::read_dir(self.mountpoint(name)).is_ok_and(|mut entries| entries.next().is_some());
         if !has_content {
-            tracing::error!(volume = name, "this volume is lost; create it again with its options");
+            tracing::error!(
+                volume = name,
+                "the volume's metadata was lost; create the volume again with its original options"
+            );
             return Ok(());
         }
-        tracing::warn!(volume = name, "this volume has lost its labels and options; its content is there");
+        tracing::warn!(volume = name, "the volume's labels and options were lost; its data is intact");
         self.insert_with(NewVolume { name: name.to_owned(), ..NewVolume::default() }, None).map(drop)
     }
 
@@ -263,12 +267,12 @@ impl Volumes {
             return;
         }
         let Err(error) = self.remove(&volume.name).await else { return };
-        tracing::warn!(volume = volume.name, %error, "the volume stays");
+        tracing::warn!(volume = volume.name, %error, "the anonymous volume can't be removed");
         if matches!(error, Error::Conflict(_))
             && task_container_of(volume).is_some()
             && let Err(error) = self.change(&volume.name, |volume| drop(volume.labels.remove(TASK_MOUNT_LABEL)))
         {
-            tracing::warn!(volume = volume.name, %error, "the volume's record can't be changed");
+            tracing::warn!(volume = volume.name, %error, "failed to update the volume's metadata");
         }
     }
 

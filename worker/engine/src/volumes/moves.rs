@@ -201,7 +201,8 @@ impl Volumes {
             self.complete_incoming(name, move_id)
         } else {
             if !self.opened_by(name).is_empty() {
-                let message = format!("volume {name} has driver options and is in use, so it can't be replaced");
+                let message =
+                    format!("can't replace the content of volume {name}: it has driver options and is in use");
                 return Err(Error::conflict(message, "stop its tasks on this node, empty it, and try again"));
             }
             if let VolumeSource::Directory(path) = VolumeSource::parse(&volume.options)? {
@@ -260,7 +261,7 @@ impl Volumes {
     pub fn install_incoming(&self, volume: &MovedVolume, move_id: &str) -> Result<()> {
         let name = &volume.name;
         if !self.is_incoming_complete(name, move_id) && self.subvolume_of(name).as_deref() != Some(move_id) {
-            return Err(Error::Failed(format!("its copy of volume {name} is lost")));
+            return Err(Error::Failed(format!("the copy of volume {name} on the target node is missing")));
         }
         self.install(volume, &self.incoming(name).join(CONTENT))
     }
@@ -275,7 +276,10 @@ impl Volumes {
                 if fs::read_dir(path.join(CONTENT)).is_ok_and(|mut files| files.next().is_some())
                     && let Err(error) = self.set_aside(&path, INCOMPLETE, &name)
                 {
-                    tracing::warn!(volume = name, %error, "the incomplete copy can't be retained");
+                    tracing::warn!(
+                        volume = name, %error,
+                        "failed to keep the partial copy from an interrupted volume move"
+                    );
                 }
                 discard(&path).map_err(failed(&name, "discarded"))?;
                 self.notify();
@@ -331,7 +335,7 @@ impl Volumes {
                 return Some(left);
             }
             if may_be_last(&name) {
-                tracing::debug!(volume = name, "the copy that a move has left stays: there may be no other");
+                tracing::debug!(volume = name, "a volume move's leftover copy can't be removed: there may be no other");
                 // If this fails, the next call only asks earlier.
                 let _ = File::open(&path).and_then(|directory| directory.set_modified(now));
                 return Some(period);
@@ -341,7 +345,10 @@ impl Volumes {
                     tracing::info!(volume = name, "removing the copy that a move has left");
                     self.notify();
                 }
-                Err(error) => tracing::warn!(volume = name, %error, "the copy that a move has left stays"),
+                Err(error) => tracing::warn!(
+                    volume = name, %error,
+                    "failed to remove a copy left over from a volume move"
+                ),
             }
             None
         };
@@ -354,7 +361,7 @@ impl Volumes {
             if name.starts_with(DISCARDED)
                 && let Err(error) = self.remove_directory(&path)
             {
-                tracing::warn!(path = %path.display(), %error, "the copy of a volume can't be removed");
+                tracing::warn!(path = %path.display(), %error, "failed to remove a discarded copy of a volume");
             }
         }
     }
@@ -498,7 +505,7 @@ impl Volumes {
         if matches!(action, VolumeAction::Create | VolumeAction::Destroy)
             && let Err(error) = self.0.leases.remove(name)
         {
-            tracing::warn!(volume = name, %error, "the lease of a former volume can't be removed");
+            tracing::warn!(volume = name, %error, "the failover state of a removed volume can't be deleted");
         }
         self.0.observer.volume(name, action);
     }

@@ -72,7 +72,10 @@ impl SubvolumePool {
         if (pool.image.exists() || btrfs::contains(&pool.root))
             && let Err(error) = pool.lock()
         {
-            tracing::error!(image = %pool.image.display(), %error, "the volumes with standby copies can't be mounted");
+            tracing::error!(
+                image = %pool.image.display(), %error,
+                "failed to mount the btrfs storage for replicated volumes"
+            );
         }
         pool
     }
@@ -125,7 +128,9 @@ impl SubvolumePool {
         }
         let image = File::options().read(true).write(true).open(&self.image)?;
         // Two mounts through different devices would destroy it.
-        (|| image.try_lock()).retry(RELEASE).call().map_err(|_| io::Error::other("its image is mounted elsewhere"))?;
+        (|| image.try_lock()).retry(RELEASE).call().map_err(|_| {
+            io::Error::other("the btrfs disk image that stores replicated volumes is already mounted elsewhere")
+        })?;
         btrfs::mount_image(&image, &self.root)?;
         Ok(rustix::fs::chmod(&self.root, rustix::fs::Mode::RWXU)?)
     }
@@ -179,7 +184,7 @@ impl SubvolumePool {
         let metadata = image.metadata()?;
         // If somebody has unmounted the image, a resize would change the file system of the data directory.
         if fs::metadata(&self.root)?.dev() == metadata.dev() {
-            return Err(io::Error::other("its image is not mounted"));
+            return Err(io::Error::other("the btrfs disk image for volumes is not mounted"));
         }
         let size = ImageSize::of_file(metadata.len(), metadata.blocks() * 512);
         let inner = DiskUsage::of(&self.root)?.bytes;

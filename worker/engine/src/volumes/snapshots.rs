@@ -115,7 +115,9 @@ impl StandbyStore {
             |name: &String| volumes.subvolume_of(name).filter(|_| volumes.is_present(name) && is_expected(name));
         let subvolumes = Vec::from_iter(names.iter().map(subvolume_of).collect::<BTreeSet<_>>());
         let [Some(subvolume)] = subvolumes.as_slice() else {
-            return Err(io::Error::other("its volumes are missing, or are not in one subvolume"));
+            return Err(io::Error::other(
+                "the volumes to replicate are missing, or are not in the same btrfs subvolume",
+            ));
         };
         let known = base.as_ref().map_or(0, |base| base.number);
         self.remove(|role, number| role == SENT && number != known)?;
@@ -233,7 +235,7 @@ impl StandbyStore {
         removed.try_for_each(|(_, directory)| skep_tree::remove(&directory))?;
         let _pool = self.volumes.0.pool.lock()?;
         if self.volumes.0.pool.path(&self.id).exists() {
-            return Err(io::Error::other("the copy has ended"));
+            return Err(io::Error::other("replication stopped because the standby copy was promoted to primary"));
         }
         create_private(&self.mark(""))?;
         btrfs::snapshot(&branch.path, &self.snapshot(COMPLETE, branch.number).path, SnapshotMode::Writable)?;

@@ -141,7 +141,7 @@ impl Volumes {
             new.try_for_each(|name| this.create_in(&subvolume, name, &this.0.dir.join(name)))
         };
         if let Ok(Err(error)) = spawn_blocking(place).await {
-            tracing::warn!(%error, "a new volume can't be in a subvolume");
+            tracing::warn!(%error, "the btrfs subvolume for a new volume can't be created");
         }
     }
 
@@ -214,7 +214,11 @@ impl Volumes {
         table.volumes.remove(name);
         table.volumes.insert(new.clone(), renamed.into());
         drop(table);
-        tracing::warn!(volume = name, kept_as = new, "another copy of this volume has taken over");
+        tracing::warn!(
+            volume = name,
+            kept_as = new,
+            "the volume failed over to another copy; the local copy was renamed"
+        );
         self.announce(name, VolumeAction::Destroy);
         self.announce(&new, VolumeAction::Create);
         file::sync_parent(&path).map_err(failed(name, "renamed"))?;

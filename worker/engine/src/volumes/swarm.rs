@@ -277,7 +277,10 @@ impl Volumes {
         }
         match self.0.records.remove(name) {
             Ok(()) => drop(table.volumes.remove(name)),
-            Err(error) => tracing::warn!(volume = name, %error, "the record of the missing volume can't be removed"),
+            Err(error) => tracing::warn!(
+                volume = name, %error,
+                "failed to remove the metadata of a volume whose data is missing"
+            ),
         }
     }
 

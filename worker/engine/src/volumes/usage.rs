@@ -50,7 +50,7 @@ pub(crate) async fn usage_of(directory: &Path) -> Result<ContentUsage> {
         add(&top, 0, &mut usage, &mut HashSet::new(), &stop)?;
         Ok(usage)
     };
-    spawn_blocking(measure).await?.map_err(|error| Error::failed("files can't be read", &error))
+    spawn_blocking(measure).await?.map_err(|error| Error::failed("failed to read the volume's files", &error))
 }
 
 /// `linked`: the device and inode of each file with several names that was counted.

@@ -100,7 +100,8 @@ pub(crate) fn header(kind: EntryType, size: u64, mode: u32) -> Header {
 }
 
 fn json(value: &impl serde::Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(|error| Error::Invalid(format!("cannot be written as JSON: {error}")))
+    serde_json::to_vec(value)
+        .map_err(|error| Error::Invalid(format!("failed to encode the image's metadata as JSON: {error}")))
 }
 
 fn written(source: io::Error) -> Error {

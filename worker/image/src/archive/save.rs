@@ -28,7 +28,7 @@ impl Store {
             }
         }
         if images.is_empty() {
-            return Err(Error::Invalid("no image is named to be saved".to_owned()));
+            return Err(Error::Invalid("specify at least one image to save".to_owned()));
         }
         let mut archive = Writer::new(out)?;
         for (id, references) in images {

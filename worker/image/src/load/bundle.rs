@@ -90,7 +90,7 @@ impl Bundle {
                 Ok(file) => {
                     let file = File::from(file);
                     if !file.metadata().map_err(io_at("read", &layout.join(&name)))?.is_file() {
-                        return Err(Error::Invalid(format!("{name:?} in the layout is no file")));
+                        return Err(Error::Invalid(format!("{name:?} in the OCI image layout is not a regular file")));
                     }
                     let staged = blob::stage(Metered { inner: file, budget: &mut bytes }, staging.fresh())?;
                     bundle.insert(name, staged)?;

@@ -81,7 +81,7 @@ impl ArchiveImages<'_> {
             return Ok(descriptor.clone());
         }
         if left == 0 {
-            return Err(Error::Invalid(format!("indexes are nested more than {MAX_NESTING} times")));
+            return Err(Error::Invalid(format!("image indexes are nested more than {MAX_NESTING} levels deep")));
         }
         let file = self.content(descriptor)?;
         let index: Index = parse(&file.document(self.limits.json_bytes)?, "index")?;
@@ -156,7 +156,9 @@ impl ArchiveImages<'_> {
         }
         if blob.size != descriptor.size {
             let (actual, stated) = (blob.size, descriptor.size);
-            return Err(Error::Invalid(format!("{path} has {actual} bytes, but {stated} are stated")));
+            return Err(Error::Invalid(format!(
+                "{path} has {actual} bytes, but the image manifest specifies {stated}"
+            )));
         }
         Ok(blob.clone())
     }
@@ -187,7 +189,7 @@ fn reference_of(descriptor: &Descriptor) -> Option<Reference> {
     match Reference::parse(name) {
         Ok(reference) => Some(reference),
         Err(error) => {
-            tracing::warn!(name = shorten(name), %error, "name in the archive ignored");
+            tracing::warn!(name = shorten(name), %error, "ignored an invalid image name in the archive");
             None
         }
     }

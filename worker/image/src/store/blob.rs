@@ -226,7 +226,10 @@ impl Verified {
     fn discard(&self) -> io::Error {
         // A load may have replaced the file meanwhile.
         if fs::metadata(&self.path).is_ok_and(|now| now.ino() == self.inode) && fs::remove_file(&self.path).is_ok() {
-            tracing::error!(digest = %self.expected, "a layer is damaged on this node's disk, and is removed; get its image again");
+            tracing::error!(
+                digest = %self.expected,
+                "removed a damaged image layer from this node's disk; pull or load the image again"
+            );
         }
         io::Error::other(damaged(&self.path, MISMATCH))
     }

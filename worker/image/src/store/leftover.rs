@@ -27,7 +27,10 @@ impl Store {
                 && !record.in_registry
                 && let Err(error) = write_json(&self.record_path(&id), &Record { leftover: true, ..record })
             {
-                tracing::warn!(image.id = %id, %error, "a replaced image is not marked; only a prune removes it");
+                tracing::warn!(
+                    image.id = %id, %error,
+                    "failed to mark a replaced image for cleanup; remove it with \"docker image prune\""
+                );
             }
         }
     }

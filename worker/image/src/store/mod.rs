@@ -165,7 +165,7 @@ impl Store {
         drop(lock);
         // The ended process may have added layers without their image.
         if was_interrupted && let Err(error) = store.collect(&HashSet::new()) {
-            tracing::warn!(%error, "layers of an interrupted load are not removed");
+            tracing::warn!(%error, "failed to remove the layers left by an interrupted image load");
         }
         Ok(store)
     }
@@ -179,7 +179,10 @@ impl Store {
                 Ok(image) => images.push(image),
                 // Removed in the meantime.
                 Err(Error::NotFound(_)) => {}
-                Err(error) => tracing::warn!(image.id = %id, %error, "image left out of the list"),
+                Err(error) => tracing::warn!(
+                    image.id = %id, %error,
+                    "failed to read an image; it is omitted from the image list"
+                ),
             }
         }
         Ok(images)
@@ -205,7 +208,9 @@ impl Store {
     pub fn tag(&self, source: &str, target: &str) -> Result<()> {
         let target = Reference::parse(target)?;
         if target.digest().is_some() {
-            return Err(Error::Invalid(format!("{target} has a digest; a new name must have a tag or nothing")));
+            return Err(Error::Invalid(format!(
+                "can't use {target} as a new image name: it must not contain a digest"
+            )));
         }
         let _lock = self.lock()?;
         let mut references = self.references()?;
@@ -287,12 +292,18 @@ impl Store {
         match record::read_either(&path, &copy_of(&path), record::json) {
             Ok(found) => Ok(found.map_or_else(References::new, |found| {
                 if let Some(error) = found.damage {
-                    tracing::warn!(file = %path.display(), %error, "damaged names of images replaced by their copy");
+                    tracing::warn!(
+                        file = %path.display(), %error,
+                        "the file of image names was damaged; using its backup copy"
+                    );
                 }
                 found.value
             })),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                tracing::error!(file = %path.display(), %error, "names of images are lost; pull or tag the images again");
+                tracing::error!(
+                    file = %path.display(), %error,
+                    "the file of image names is damaged; pull or tag the images again"
+                );
                 Ok(References::new())
             }
             Err(error) => Err(io_at("read", &path)(error)),
@@ -342,13 +353,15 @@ impl Store {
         let path = self.layer_path(chain_id);
         let file: Option<LayerFile> = match read_json(&path.join(LAYER_FILE)) {
             Err(Error::Damaged { path, why }) => {
-                tracing::warn!(file = path, why, "the record of a layer is damaged");
+                tracing::warn!(file = path, why, "the metadata of an image layer is damaged");
                 None
             }
             read => read?,
         };
         match &file {
-            Some(file) if file.chain_id != *chain_id => Err(damaged(&path, "it belongs to another chain of layers")),
+            Some(file) if file.chain_id != *chain_id => {
+                Err(damaged(&path, "the layer's record has different parent layers"))
+            }
             _ => Ok(file.filter(|_| path.join("diff").is_dir())),
         }
     }

@@ -137,7 +137,8 @@ impl Store {
             Ok(needed) => needed,
             // The record of another image is damaged, so it is unknown which layers it shares with this one. Keep all.
             Err(error) => {
-                tracing::warn!(image.id = %id, %error, "layers are left to a collection");
+                tracing::warn!(image.id = %id, %error, "can't tell whether other images share the removed image's \
+                    layers; keeping them until garbage collection");
                 return Ok(removed);
             }
         };

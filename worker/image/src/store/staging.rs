@@ -83,7 +83,10 @@ impl Drop for Staging {
     fn drop(&mut self) {
         // It may have millions of files, and an async task may be its last owner.
         if let Err(error) = skep_budget::aside(|| skep_tree::remove(&self.path)) {
-            tracing::warn!(path = %self.path.display(), %error, "staging directory not removed");
+            tracing::warn!(
+                path = %self.path.display(), %error,
+                "failed to remove a temporary directory of the image store"
+            );
         }
     }
 }

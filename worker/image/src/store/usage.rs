@@ -79,7 +79,10 @@ impl Store {
                 Ok(record) => drop(images.insert(id.to_string(), record.layers.iter().map(&mut size).collect())),
                 // Removed in the meantime.
                 Err(Error::NotFound(_)) => {}
-                Err(error) => tracing::warn!(image.id = %id, %error, "image left out of the disk usage"),
+                Err(error) => tracing::warn!(
+                    image.id = %id, %error,
+                    "failed to read an image; it is omitted from the disk usage"
+                ),
             }
         }
         Ok(images)

@@ -126,7 +126,7 @@ impl Store {
         if hash_file(&mut file, &mut hasher).is_ok() && hasher.finish() == *digest {
             return Ok(false);
         }
-        tracing::warn!(%digest, "a downloaded layer is damaged on this node's disk, and is removed");
+        tracing::warn!(%digest, "removed a downloaded image layer that was damaged on this node's disk");
         fs::remove_file(&path).map(|()| true).map_err(io_at("remove", &path))
     }
 
@@ -199,7 +199,7 @@ fn wait_for<T>(is_expected: impl Fn() -> bool, mut attempt: impl FnMut() -> io::
         let is_last = !is_expected() || began.elapsed() > STALL_TIMEOUT;
         match attempt()? {
             Some(result) => return Ok(result),
-            None if is_last => return Err(io::Error::other("this node no longer receives the layer")),
+            None if is_last => return Err(io::Error::other("the download of the image layer to this node stopped")),
             None => std::thread::sleep(POLL_INTERVAL),
         }
     }

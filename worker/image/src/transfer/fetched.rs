@@ -135,7 +135,7 @@ impl Store {
         for layer in image.layers(limits)? {
             self.forget_download(&image.source(), &layer.digest);
         }
-        loaded.pop().ok_or_else(|| Error::Invalid("the manifest made no image".to_owned()))
+        loaded.pop().ok_or_else(|| Error::Invalid("no image was created from the manifest".to_owned()))
     }
 }
 

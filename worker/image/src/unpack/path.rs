@@ -31,7 +31,7 @@ pub(super) enum NameKind {
 pub(super) enum PathError {
     #[error("the path leads upwards (`..`)")]
     Upwards,
-    #[error("the whiteout names no file")]
+    #[error("the whiteout entry (.wh.) has no valid file name")]
     BadWhiteout,
     #[error(transparent)]
     Limit(#[from] LimitExceeded),

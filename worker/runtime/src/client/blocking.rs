@@ -165,7 +165,7 @@ impl Inner {
         // After a power failure the record may be damaged. The new one then only lacks the creation time and the number
         // of restarts.
         let record = dirs.read_record().unwrap_or_else(|error| {
-            tracing::warn!(container.id = id, %error, "the container's record is damaged; it is written again");
+            tracing::warn!(container.id = id, %error, "the container's metadata is damaged; recreating it");
             None
         });
         let (created_at, restarts) =
@@ -190,7 +190,10 @@ impl Inner {
         fs::remove_file(dirs.exit()).map_err(io_error("remove", &dirs.exit()))?;
         self.spawn_shim(spec, &dirs).inspect_err(|error| {
             if let Err(error) = self.record_failed_start(&id, &dirs, &error.to_string()) {
-                tracing::warn!(container.id = id, error = %error, "the remains of the container can't be removed");
+                tracing::warn!(
+                    container.id = id, error = %error,
+                    "failed to clean up after the container failed to start"
+                );
             }
         })
     }

@@ -69,7 +69,7 @@ impl Runtime {
                 });
                 match adjusted.await {
                     Ok(kills) => known_kills = kills,
-                    Err(error) => tracing::warn!(%error, "the limits that containers share were not adjusted"),
+                    Err(error) => tracing::warn!(%error, "the shared cgroup limits of containers were not updated"),
                 }
             }
             tokio::time::sleep_until(timer::aligned(timer::epoch(), Instant::now(), INTERVAL).into()).await;

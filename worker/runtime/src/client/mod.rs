@@ -314,7 +314,10 @@ impl Runtime {
         let signal = signal.unwrap_or(own);
         let note = |noted: io::Result<()>| {
             if let Err(error) = noted {
-                tracing::warn!(container.id = id, error = %error, "the request to stop the container can't be stored");
+                tracing::warn!(
+                    container.id = id, error = %error,
+                    "failed to save the container's stop request to disk"
+                );
             }
         };
         // Written before the signal: if the container ends in between, that counts as requested.

@@ -71,7 +71,7 @@ impl Runtime {
             // A full disk must not prevent the removal that frees it.
             inner.remove(&owned)?;
             if let Err(error) = moved {
-                tracing::warn!(container.id = owned, %error, "the container's log can't be kept");
+                tracing::warn!(container.id = owned, %error, "failed to keep the log of the removed container");
                 let _ = KeptLogs::mark_lost(&kept);
             }
             Ok(())

@@ -51,10 +51,10 @@ pub enum PolicyError {
     #[error("{0}: {1}")]
     Unreadable(String, io::Error),
     /// That file lacks the line with this beginning.
-    #[error("{0} has no line {1}")]
+    #[error("SELinux policy file {0} has no line that starts with {1}")]
     NoLine(String, String),
     /// The policy with this name lacks a label that its own files name.
-    #[error("the policy {0:?} has no label {1:?}: install the policy module for containers")]
+    #[error("SELinux policy {0:?} has no label {1:?}: install the policy module for containers")]
     NoLabel(String, String),
 }
 

@@ -61,7 +61,7 @@ pub(super) fn create(request: CreateRequest, cgroups: &Cgroups) -> Result<Create
     let spec = &request.spec;
     if spec.security.fence.is_some() && spec.namespaces.pid != Namespace::Own {
         return Err(Error::Container(
-            "it shares a PID namespace, so it can't mount a volume with a standby copy".into(),
+            "a container that shares a PID namespace can't mount a volume with a standby copy".into(),
         ));
     }
     // SAFETY: this process has one thread.
@@ -108,7 +108,11 @@ pub(super) fn create(request: CreateRequest, cgroups: &Cgroups) -> Result<Create
         terminal::receive(&status_reader, MAX_REASON).map_err(failed("receive the status of process 1"))?;
     match message.as_slice() {
         init::READY => {}
-        [] => return Err(Error::Container("process 1 exited while the container was being created".into())),
+        [] => {
+            return Err(Error::Container(
+                "the container's init process exited while the container was being created".into(),
+            ));
+        }
         reason => return Err(Error::Container(String::from_utf8_lossy(reason).into_owned())),
     }
     if let Some(terminal) = terminal {
@@ -116,7 +120,9 @@ pub(super) fn create(request: CreateRequest, cgroups: &Cgroups) -> Result<Create
             spec.streams.open_stdin.then(|| terminal.try_clone()).transpose().map_err(failed("share the terminal"))?;
         ours.stdout = Some(terminal);
     }
-    let stdout = ours.stdout.ok_or_else(|| Error::Container("process 1 sent no terminal".into()))?;
+    let stdout = ours
+        .stdout
+        .ok_or_else(|| Error::Container("the container's init process did not provide a terminal".into()))?;
     for stream in [Some(&stdout), ours.stderr.as_ref(), ours.stdin.as_ref(), Some(&exec_error)].into_iter().flatten() {
         rustix::io::ioctl_fionbio(stream, true).map_err(failed("set up a stream"))?;
     }

@@ -86,7 +86,9 @@ pub(super) fn mount_on_files(
     for (number, device) in standard.iter().chain(devices).enumerate() {
         let place = root.resolve(&device.target, OFlags::PATH).map_err(|errno| {
             let shown = device.target.display();
-            Error::Container(format!("device {shown}: {errno}; with a mount on /dev, it must exist there"))
+            Error::Container(format!(
+                "can't add device {shown}: {errno}; if you mount a directory on /dev, create this file in it"
+            ))
         })?;
         let name = number.to_string();
         let node = create_in(nodes.as_fd(), Path::new(&name), device, namespaces);

@@ -90,7 +90,9 @@ impl FenceProcesses {
         };
         drop(ready);
         let mut anchor = [0; 4];
-        is_ready.read_exact(&mut anchor).map_err(|_| io::Error::other("the lease of a volume has ended"))?;
+        is_ready
+            .read_exact(&mut anchor)
+            .map_err(|_| io::Error::other("a volume of the container may have failed over to its standby"))?;
         Ok(Self { timer, namespace: fs::File::open(format!("/proc/{}/ns/pid", i32::from_ne_bytes(anchor)))? })
     }
 

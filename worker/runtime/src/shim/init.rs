@@ -436,7 +436,8 @@ fn source(mount: &Mount) -> Result<Option<OwnedFd>, Error> {
         place.and_then(|place| Ok(open_tree(&place, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?))
     };
     let shown = source.join(subpath);
-    let missing = |error| Error::Container(format!("mount source {}: {error}; make it first", shown.display()));
+    let missing =
+        |error| Error::Container(format!("can't open mount source {}: {error}; create it first", shown.display()));
     tree.map(Some).map_err(missing)
 }
 

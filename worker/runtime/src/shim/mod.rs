@@ -42,7 +42,7 @@ use protocol::{CreateRequest, ShimResponse, line};
 #[derive(Debug, thiserror::Error)]
 enum Error {
     /// A container could write to the binary.
-    #[error("the shim's binary is on a writable mount; only `skep daemon` can start this process")]
+    #[error("refusing to run the container shim from a writable mount; only `skep daemon` can start it")]
     WritableBinary,
     #[error("{what}: {source}")]
     Io { what: &'static str, source: io::Error },

@@ -28,6 +28,6 @@ pub(super) fn populate(root: &Root, target: &Path, volume: &OwnedFd) -> Result<(
         if names(&volume)?.is_empty() { Ok(()) } else { Ok(rustix::fs::syncfs(&volume)?) }
     });
     copied.map_err(|error| {
-        Error::Container(format!("copy the image's files to the volume at {}: {error}", target.display()))
+        Error::Container(format!("failed to copy the image's files to the volume at {}: {error}", target.display()))
     })
 }

@@ -417,9 +417,11 @@ impl Shim {
         }
         let reason = match self.program.phase {
             Phase::Failed(reason) => Some(reason),
-            _ => {
-                self.program.fence.filter(FenceProcesses::has_expired).map(|_| "the lease of its volume expired".into())
-            }
+            _ => self
+                .program
+                .fence
+                .filter(FenceProcesses::has_expired)
+                .map(|_| "stopped because its volume may have failed over to the standby".into()),
         };
         self.attached.iter_mut().for_each(Attached::send_rest);
         reap::finish(&self.dirs, &self.cgroups, &self.cgroup, &self.program.pidfd, self.program.started_at, reason);

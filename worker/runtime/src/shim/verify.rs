@@ -23,13 +23,13 @@ const PROC_ROOT: u64 = 1;
 /// A path that is not protected as it must be.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    #[error("look at {path} in the container: {source}")]
+    #[error("failed to inspect {path} in the container: {source}")]
     Io { path: PathBuf, source: io::Error },
     #[error("{path} in the container is hidden by a mount or a symbolic link; choose other mount targets")]
     Covered { path: PathBuf },
-    #[error("{path} in the container is not masked; choose other mount targets")]
+    #[error("failed to mask {path} in the container; choose other mount targets")]
     Bare { path: PathBuf },
-    #[error("{path} in the container is not read-only; choose other mount targets")]
+    #[error("failed to make {path} read-only in the container; choose other mount targets")]
     Writable { path: PathBuf },
 }
 

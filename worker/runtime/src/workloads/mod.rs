@@ -128,7 +128,7 @@ impl Workloads {
             if cgroups.frozen(&group)
                 && let Err(error) = cgroups.freeze(&group, false)
             {
-                tracing::warn!(%error, "a stack can't be thawed");
+                tracing::warn!(%error, "failed to unpause a stack's containers");
             }
             unread.extend(cgroups.below(&group).into_iter().filter(|path| name(path).starts_with('_')));
         }
@@ -376,7 +376,7 @@ impl Workloads {
     fn write(&self, path: &Path, settings: &[Setting]) {
         match self.cgroups.limit(path, settings) {
             Ok(()) | Err(Error::Missing(_)) => {}
-            Err(error) => tracing::warn!(%error, "a limit that containers share can't be set"),
+            Err(error) => tracing::warn!(%error, "a shared cgroup limit of containers can't be set"),
         }
     }
 }

@@ -66,7 +66,7 @@ impl ChangedPaths {
                 command => paths.add(command, &body).ok_or(io::ErrorKind::InvalidData)?,
             }
         }
-        Err(io::Error::other("the list of changes is too long, or has another format"))
+        Err(io::Error::other("the list of changes between two volume snapshots is too long or has an unknown format"))
     }
 
     /// The changes below a relative path.

@@ -63,10 +63,7 @@ fn absolute_source(source: &str) -> Result<String> {
     if !source.starts_with('.') {
         return Ok(source.to_owned());
     }
-    anyhow::ensure!(
-        cfg!(unix),
-        "{source} is a path of Windows, which no node has: use a volume, or a path of the node"
-    );
+    anyhow::ensure!(cfg!(unix), "{source} is a Windows path, but nodes run Linux: use a volume, or a path on the node");
     let mut path = std::env::current_dir().context("the current directory can't be read")?;
     for component in Path::new(source).components() {
         match component {

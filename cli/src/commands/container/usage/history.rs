@@ -37,7 +37,7 @@ pub(super) async fn show(client: &Client, view: &View, metric: Metric) -> Result
     let series = if view.group() == Group::Container {
         ensure!(
             view.since.is_none(),
-            "single containers have the last hour only: leave --since out, or use --by service"
+            "per-container metrics cover only the last hour: omit --since, or use --by service"
         );
         let containers = client.system().usage(UsageQuery { history: true }).await?;
         of_containers(&containers, metric, jiff::Timestamp::now().as_second())

@@ -73,7 +73,7 @@ impl View {
     pub(crate) fn only_format(&self) -> Result<Option<&str>> {
         ensure!(
             self.by.is_none() && self.sort == Order::default() && self.history.is_none(),
-            "--by, --sort and --history are about all containers of the cluster: give no container with them"
+            "--by, --sort and --history can't be used with a container name: they apply to the whole cluster"
         );
         Ok(self.format.as_deref())
     }

@@ -21,10 +21,10 @@ impl Checkout {
     /// Unpacks a tar archive into [`DIRECTORY`].
     pub(super) async fn unpack(pieces: ByteStream) -> Result<Self> {
         let checkout = Self(());
-        remove().context("the files of the previous commit can't be removed")?;
+        remove().context("failed to remove the previous Git checkout")?;
         fs::create_dir_all(DIRECTORY)?;
-        let archive = store(pieces).await.context("the files can't be stored")?;
-        unpack(&archive).context("the files can't be unpacked")?;
+        let archive = store(pieces).await.context("failed to save the archive of the Git commit")?;
+        unpack(&archive).context("failed to unpack the archive of the Git commit")?;
         Ok(checkout)
     }
 }
@@ -32,7 +32,7 @@ impl Checkout {
 impl Drop for Checkout {
     fn drop(&mut self) {
         if let Err(error) = remove() {
-            super::show(&anyhow::Error::new(error).context("the files of the commit can't be removed"));
+            super::show(&anyhow::Error::new(error).context("failed to remove the Git checkout"));
         }
     }
 }

@@ -52,7 +52,7 @@ fn convert(stack: &str, access: &CommitFiles<'_>) -> Result<Converted> {
         for path in build.dockerfile.iter().map(PathBuf::as_path).chain([Path::new(&build.context)]) {
             // Notes a path in a submodule, which would only seem to be missing.
             drop(access.inspect(path));
-            inside(path).with_context(|| format!("the build of {} can't use {}", build.service, path.display()))?;
+            inside(path).with_context(|| format!("can't build service {} from {}", build.service, path.display()))?;
         }
     }
     Ok(converted)
@@ -72,7 +72,7 @@ fn explain(error: skep_compose::Error) -> anyhow::Error {
 /// The real path of a file of the commit.
 fn inside(path: &Path) -> io::Result<PathBuf> {
     let real = Some(path.canonicalize()?).filter(|real| real.starts_with(DIRECTORY));
-    real.ok_or_else(|| io::Error::other("it is outside of the repository"))
+    real.ok_or_else(|| io::Error::other("the path is outside of the repository"))
 }
 
 /// Reads no file outside of the commit.

@@ -42,7 +42,7 @@ struct InvalidFiles;
 
 /// Returns when the node has another binary, with which the task then starts again.
 pub(super) async fn run(client: &Client, stack: &str) -> Result<()> {
-    checkout::remove().context("the files of the previous commit can't be removed")?;
+    checkout::remove().context("failed to remove the previous Git checkout")?;
     let pushed = Arc::new(Notify::new());
     let polls = async {
         while !std::env::current_exe().is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)")) {
@@ -105,7 +105,7 @@ async fn deploy(client: &Client, stack: &str, attempt: u64, order: GitSyncOrder)
             format!("if that is intended, deploy this commit yourself, with its .env: skep stack deploy {stack}");
         // A leader of 1865e963 sends only notes.
         let risks = if answer.risks.is_empty() { &answer.notes } else { &answer.risks };
-        bail!(Hinted::new(format!("it puts data at risk: {}", risks.join("; ")), hint));
+        bail!(Hinted::new(format!("the commit puts data at risk: {}", risks.join("; ")), hint));
     }
     line(build_log_end(&request.commit, answer.revision))
 }

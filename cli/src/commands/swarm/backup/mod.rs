@@ -90,7 +90,7 @@ pub(super) async fn restore(client: &Client, args: Restore) -> Result<()> {
     };
     let target = args.target;
     if target == STREAM || Path::new(&target).metadata().is_ok_and(|local| !local.is_dir()) {
-        ensure!(args.snapshot.is_none(), "{target} is a file, and has no snapshots");
+        ensure!(args.snapshot.is_none(), "can't select a snapshot: {target} is a file, not a backup repository");
         return show_restored(&client.swarm().restore(&query, read_file(&target)?).await?);
     }
     let secrets = backups::secrets(&target, args.password_file.as_deref(), false)?;

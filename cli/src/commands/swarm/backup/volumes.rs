@@ -45,12 +45,12 @@ pub(super) async fn recover_all(
         }
     }
     if !plans.is_empty() && !yes && !prompt::confirmed(LOSS)? {
-        bail!(Hinted::new("the swarm is restored without its volumes", BY_HAND));
+        bail!(Hinted::new("the swarm was restored, but not its volumes", BY_HAND));
     }
     for (id, plan) in plans {
         restore(client, &id, &request, &plan).await.unwrap_or_else(|error| fail(id, error));
     }
-    ensure!(failed.is_empty(), Hinted::new(format!("the swarm is restored without {}", named(&failed)), BY_HAND));
+    ensure!(failed.is_empty(), Hinted::new(format!("the swarm was restored, but not {}", named(&failed)), BY_HAND));
     let node = client.nodes().get(&restored.node_id).await?;
     // A forecast changes nothing, and has the shortfalls of all services.
     wait_for_services(async || Ok(persistently(|| client.nodes().forecast_drain(&node, &[])).await?.shortfalls))
@@ -71,8 +71,10 @@ async fn plan_beside(
     let mut taken =
         earlier.iter().filter(|(_, other)| other.node_id == plan.node_id).flat_map(|(_, other)| &other.copies);
     if let Some(other) = taken.find(|other| plan.copies.iter().any(|copy| name(copy) == name(other))) {
-        let message =
-            format!("volume {id} needs another node, because {} takes its name on {}", other.volume, plan.node);
+        let message = format!(
+            "can't restore volume {id}: {} has the same name and is restored to node {}",
+            other.volume, plan.node
+        );
         bail!(Hinted::new(message, format!("join another node, and run: skep volume recover {id}")));
     }
     print_plan(&plan)?;

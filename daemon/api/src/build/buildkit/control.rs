@@ -120,8 +120,8 @@ impl Control for ControlService {
         }
         let build = self.builder.active.build(&id).await?;
         let messages = build.progress.read();
-        let messages =
-            messages.ok_or_else(|| Status::already_exists("the progress of this build is being read already"))?;
+        let messages = messages
+            .ok_or_else(|| Status::already_exists("another client is already reading the progress of this build"))?;
         Ok(Response::new(Box::pin(messages.map(Ok))))
     }
 

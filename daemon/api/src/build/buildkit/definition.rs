@@ -43,7 +43,11 @@ pub(super) fn resolve(
 ) -> Result<(), Status> {
     for (name, value) in attributes.iter_mut().filter(|(name, _)| name.starts_with("context:")) {
         if let Some(input) = value.strip_prefix(INPUT) {
-            let unknown = || Status::invalid_argument(format!("{name}: it is no result of a build of this node"));
+            let unknown = || {
+                Status::invalid_argument(format!(
+                    "can't use {name}: a build context that comes from another build must be built on this node"
+                ))
+            };
             *value = inputs.get(input).and_then(image).ok_or_else(unknown)?;
         }
     }

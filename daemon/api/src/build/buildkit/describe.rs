@@ -49,7 +49,7 @@ pub(super) async fn answer(
             more.insert("result.statuscode".to_owned(), u8::from(!warnings.is_empty()).to_string().into_bytes());
             lint(&file, &text, &warnings)
         }
-        other => return Err(Status::unimplemented(format!("Skep can't answer {other}"))),
+        other => return Err(Status::unimplemented(format!("Skep does not support the build request {other}"))),
     };
     more.insert("result.json".to_owned(), value.to_string().into_bytes());
     more.insert("result.txt".to_owned(), shown.into_bytes());

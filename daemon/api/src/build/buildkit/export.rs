@@ -137,7 +137,7 @@ async fn send_files(builder: &Builder, build: &Build, id: &str) -> Result<(), St
 }
 
 fn serve(mut files: Outgoing, mut requested: mpsc::Receiver<Packet>, packets: &mpsc::Sender<Packet>) -> io::Result<()> {
-    let send = |packet: Packet| packets.blocking_send(packet).map_err(|_| io::Error::other("the client has gone"));
+    let send = |packet: Packet| packets.blocking_send(packet).map_err(|_| io::Error::other("the client disconnected"));
     let listed = |stat| Packet { r#type: PacketType::PacketStat.into(), stat, ..Packet::default() };
     files.list(&mut |entry, size| send(listed(Some(stat(entry, size)))))?;
     send(listed(None))?;

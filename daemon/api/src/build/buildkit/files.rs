@@ -91,7 +91,7 @@ fn write(
     let other = |text: &str| std::io::Error::other(text.to_owned());
     let ask = |kind: PacketType, id: u32| {
         let packet = Packet { r#type: kind.into(), id, ..Packet::default() };
-        requests.blocking_send(packet).map_err(|_| other("the client has gone"))
+        requests.blocking_send(packet).map_err(|_| other("the client disconnected"))
     };
     let mut incoming = Incoming::new(directory)?;
     let (mut listed, mut ended) = (false, false);

@@ -39,7 +39,7 @@ impl ControlService {
 /// The id of the build that a call belongs to.
 fn id_of<T>(request: &Request<T>) -> Result<&str, Status> {
     let id = request.metadata().get(BUILD).and_then(|id| id.to_str().ok());
-    id.ok_or_else(|| Status::invalid_argument(format!("the header {BUILD} is missing")))
+    id.ok_or_else(|| Status::invalid_argument(format!("the BuildKit request has no {BUILD} header")))
 }
 
 fn unsupported<T>(what: &str) -> Result<T, Status> {
@@ -96,7 +96,7 @@ impl LlbBridge for ControlService {
         let returned = match (request.error, id) {
             (Some(error), _) => Err(without_code(error.code.into(), &error.message)),
             (None, Some(id)) => Ok(id),
-            (None, None) => Err(Status::invalid_argument("the build has no result")),
+            (None, None) => Err(Status::invalid_argument("the build client returned neither an image nor an error")),
         };
         build.returned.send_replace(Some(returned));
         Ok(Response::new(ReturnResponse {}))

@@ -56,7 +56,8 @@ pub(crate) async fn build(builder: Builder, params: &Params, request: Request) -
     let build = Arc::new(build);
     let registration = BuildRegistration::new(&builder.active, id, &build)
         .map_err(|status| ApiError::unavailable(status.message()))?;
-    let messages = build.progress.read().ok_or_else(|| ApiError::bad_request("the build has been started already"))?;
+    let messages =
+        build.progress.read().ok_or_else(|| ApiError::bad_request("a build with this ID is already running"))?;
     let building = AbortOnDropHandle::new(tokio::spawn(async move {
         let built = async {
             let id = build.run(&builder, &attributes).await?.id;

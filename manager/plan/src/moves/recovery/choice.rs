@@ -53,7 +53,7 @@ pub(super) fn choose_all(
 ) -> Result<(BTreeMap<String, Choice>, Vec<String>), Hinted> {
     let listed = || repositories.iter().flat_map(|repository| repository.snapshots.iter().flatten());
     if let Some(id) = named.iter().find(|id| !listed().any(|snapshot| snapshot.id.starts_with(*id))) {
-        let message = format!("no repository that can be read has a snapshot {id} of a lost volume");
+        let message = format!("snapshot {id} of a lost volume was not found in any readable backup repository");
         return Err(Hinted::new(message, "\"skep backup ls\" lists the snapshots"));
     }
     let (mut choices, mut warnings) = (BTreeMap::new(), Vec::new());
@@ -106,7 +106,10 @@ impl<'a> Candidates<'a> {
         // A mirror has the same snapshots.
         match named.all(|other| snapshot_id(other) == first.and_then(snapshot_id)) {
             true => Ok(first.cloned()),
-            false => Err(Hinted::new("several snapshots of one volume match", "name one, and give more digits")),
+            false => Err(Hinted::new(
+                "several backup snapshots of the same volume match",
+                "give one snapshot ID per volume, with more digits",
+            )),
         }
     }
 
@@ -124,7 +127,7 @@ impl<'a> Candidates<'a> {
             let hint = format!(
                 "name a backup with --repository, or remove a lost node and begin without data: skep volume rm {id}"
             );
-            let message = format!("the swarm knows no copy and no backup of volume {id}");
+            let message = format!("no copy or backup of volume {id} was found");
             return Err(Hinted::new(message, offer.unwrap_or(hint)));
         }
         warnings.extend(offer);

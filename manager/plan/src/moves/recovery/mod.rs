@@ -82,7 +82,10 @@ impl<'a> LostVolumes<'a> {
         let first = state.volume(VolumeId::new(id)).filter(|volume| volume.kind() != VolumeKind::Directory);
         let first = first.ok_or_else(|| {
             let hint = "\"skep volume ls --all\" lists the volumes; for any other one, use \"skep backup restore\"";
-            Hinted::new(format!("no service follows a volume {id} from node to node"), hint)
+            Hinted::new(
+                format!("volume {id} can't be recovered: the swarm does not track it as a service's volume"),
+                hint,
+            )
         })?;
         if let Some(record) = first.moving.as_ref().filter(|record| record.is_recovery)
             && record.phase() != MovePhase::Switched
@@ -99,7 +102,7 @@ impl<'a> LostVolumes<'a> {
             group.volumes.into_values().partition(|volume| needs_recovery(state, volume));
         if volumes.is_empty() {
             return Err(Hinted::new(
-                format!("volume {id} is not lost: it is on node {}, which is not down", first.hostname),
+                format!("volume {id} needs no recovery: its node {} is not down", first.hostname),
                 "\"skep volume move\" takes it to another node, and \"skep backup restore\" back to a backup",
             ));
         }
@@ -163,7 +166,10 @@ impl<'a> LostVolumes<'a> {
         require_usable(state, &node).map_err(|error| Hinted::new(error.to_string(), "name another node with --to"))?;
         let place = node.name();
         if let Some(intact) = self.intact.as_ref().filter(|intact| intact.node_id != node.id) {
-            let message = format!("the services also need volume {}, which is on node {}", intact.id, intact.hostname);
+            let message = format!(
+                "the recovered services would also need volume {}, which is on node {}",
+                intact.id, intact.hostname
+            );
             return Err(Hinted::new(message, format!("first: skep volume move {} {place}", intact.id)));
         }
         let mut displaced = BTreeSet::new();
@@ -201,7 +207,7 @@ impl<'a> LostVolumes<'a> {
         }
         match self.other_user(node, volume) {
             Some(other) => Err(Hinted::new(
-                format!("volume {id} can't be recovered on node {place}: {other} has its name there"),
+                format!("volume {id} can't be recovered on node {place}: {other} uses the same name there"),
                 "name another node with --to",
             )),
             None => Ok(()),
@@ -226,10 +232,8 @@ impl<'a> LostVolumes<'a> {
         let Some(other) = members.find(|volume| standby_of(volume).is_none()) else { return Ok(()) };
         let (name, node) = (&other.id, node_name(self.state, node_id.as_str()));
         Err(Hinted::new(
-            format!("volume {name} has a newer copy than its standby, but the other volumes of that standby have none"),
-            format!(
-                "take the standby, and restore what you need afterwards: skep volume move --adopt --force {name} {node}"
-            ),
+            format!("volume {name} has a newer copy than its standby, but the volumes replicated with it don't"),
+            format!("use the standby copy, then restore what you need: skep volume move --adopt --force {name} {node}"),
         ))
     }
 }
@@ -249,8 +253,10 @@ fn replacement_node(state: &State, lost: &Volume) -> Result<Arc<Node>, Hinted> {
     let namesake = ready.iter().find(|(own, _)| own.hostname == lost.hostname);
     let found = namesake.or_else(|| ready.iter().find(|(own, _)| is_new(own)));
     found.map(|(_, node)| Arc::clone(node)).ok_or_else(|| {
-        let message =
-            format!("volume {} belongs to a global service, and no new node replaces {}", lost.id, lost.hostname);
+        let message = format!(
+            "volume {} belongs to a global service, and no new node has joined to replace node {}",
+            lost.id, lost.hostname
+        );
         Hinted::new(message, "add a node, or name one with --to; its present volume is kept under another name")
     })
 }

@@ -260,7 +260,7 @@ fn no_rollback_skips_a_job_that_has_never_succeeded() {
     shop.deploy(version("1"));
     assert_eq!(shop.run(&request(version(BROKEN))).result(), DeploymentResult::RolledBack);
     let refusal = shop.send(&rollback(2)).unwrap_err().to_string();
-    assert!(refusal.contains("would not run its job migrate"), "{refusal}");
+    assert!(refusal.contains("would skip its job migrate"), "{refusal}");
 }
 
 fn mounting(service: StackService, name: &str) -> StackService {

@@ -253,7 +253,7 @@ fn nothing_restores_what_a_grant_allowed() {
         assert!(grants::change(&shop.w.state, &request).unwrap_err().to_string().contains("shop_web still uses"));
         shop.run(&limited(web(|spec| spec.update.get_or_insert_default().set_failure_action(FailureAction::Rollback))));
         shop.commit(grants::change(&shop.w.state, &request).unwrap());
-        assert!(shop.send(&rollback(1)).unwrap_err().to_string().contains("was taken from"), "{value}");
+        assert!(shop.send(&rollback(1)).unwrap_err().to_string().contains("was revoked from"), "{value}");
 
         // An update fails whose previous specification needs the grant.
         let mut failing = Service { update_status: None, ..shop.service("shop_web").unwrap().as_ref().clone() };
@@ -410,7 +410,7 @@ fn the_build_of_a_token_gets_no_more_rights_from_an_administrator() {
         container(spec).capability_add.push("ALL".into());
     });
     let refusal = shop.send(&DeployStackRequest { dry_run: true, ..request(renamed) }).map(drop).unwrap_err();
-    assert!(refusal.to_string().contains("has code from a token"), "{refusal}");
+    assert!(refusal.to_string().contains("was built with a token"), "{refusal}");
     build(&mut shop, ["shop-tool".to_owned()], "sha256:7", "");
     assert_eq!(deploy(&mut shop, root), Ok(()), "an administrator has built the same image");
     build(&mut shop, (0..100).map(|number| format!("shop-{number}")), "sha256:9", "shop");
@@ -430,7 +430,7 @@ fn a_token_does_not_become_the_registry_or_a_server_of_others() {
     shop.until(100, |shop| shop.service("shop_web").is_some_and(|service| !service.endpoint().ports.is_empty()));
     let bank = document([with(service("bank_web", "web"), |spec| label(spec, "skep.http", "bank.test"))]);
     let named = shop.send(&DeployStackRequest { name: "bank".to_owned(), ..request(bank) });
-    assert!(named.unwrap_err().to_string().contains("stack shop has a path of bank.test"));
+    assert!(named.unwrap_err().to_string().contains("stack shop serves a path on bank.test"));
     let proxy = document([with(service("edge_proxy", "proxy"), |spec| attach(spec, "shop_x"))]);
     let attached = shop.send(&DeployStackRequest { name: "edge".to_owned(), ..request(proxy) });
     assert!(attached.unwrap_err().to_string().contains("has the name api.bank.test"));
@@ -472,7 +472,7 @@ fn a_later_stack_does_not_use_what_a_token_has_taken_in_its_name() {
     let key = SecretReference { secret_name: "shop_pay_key".into(), ..SecretReference::default() };
     let user = document([with(service("shop_pay_app", "app"), |spec| container(spec).secrets.push(key))]);
     let used = shop.send(&DeployStackRequest { document: Some(user), ..pay });
-    assert!(used.unwrap_err().to_string().contains("whose tokens know its content"));
+    assert!(used.unwrap_err().to_string().contains("tokens may know its content"));
 
     // As `docker stack deploy` does.
     let old = shop.w.state.find_secret("shop_pay_key").unwrap();

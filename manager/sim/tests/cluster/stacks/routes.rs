@@ -15,7 +15,7 @@ fn labels_for_traefik_are_translated_unless_a_service_runs_traefik() {
 
 #[test]
 fn further_ports_and_tls_of_tasks_are_limited() {
-    for (ports, has_tls, refusal) in [(15, true, None), (16, false, Some("at most 15 further ports"))] {
+    for (ports, has_tls, refusal) in [(15, true, None), (16, false, Some("at most 15 additional ports"))] {
         let web = with(service("shop_web", "web"), |spec| {
             label(spec, "skep.http", "shop.test");
             label(spec, "skep.http.port", "80");

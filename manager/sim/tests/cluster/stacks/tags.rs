@@ -261,7 +261,7 @@ fn a_request_keeps_the_digest_of_its_stack_unless_that_has_failed() {
     shop.w.skip(DELAY);
     answer(&mut shop, &Ok(digest(2)));
     let commit = DeployStackRequest { attempt: 1, ..request(only_web(2, 2)) };
-    assert!(shop.send(&commit).unwrap_err().to_string().contains("the commit has to wait"));
+    assert!(shop.send(&commit).unwrap_err().to_string().contains("commit can't be deployed yet"));
     let survey = ServiceSurvey { image_digest: digest(3), image_refusal: "no command".into(), ..Default::default() };
     let surveys = [("web".to_owned(), survey)].into();
     assert!(shop.run(&DeployStackRequest { surveys, ..request(only_web(3, 2)) }).is_good());

@@ -166,7 +166,10 @@ pub(super) fn as_git_sync(
     request: &DeployStackRequest,
 ) -> Result<(State, DeployStackRequest, Vec<u32>), Error> {
     if request.rights.is_some() {
-        return Err(Error::refused("only an administrator can plan for Git sync", "deploy the files instead"));
+        return Err(Error::refused(
+            "only an administrator can preview a Git sync deployment",
+            "deploy the files instead",
+        ));
     }
     let stored = state.stack_grants(StackGrantsId::new(&request.name));
     let mut grants =

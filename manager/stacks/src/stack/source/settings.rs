@@ -31,7 +31,7 @@ fn secret(state: &State, name: &str) -> Result<(String, String), Error> {
     })?;
     match secret.spec().annotations().stack() {
         Some(stack) => Err(Error::refused(
-            format!("secret {name} belongs to stack {stack}, so a commit could read or remove it"),
+            format!("secret {name} belongs to stack {stack}, so a Git commit to that stack could read or remove it"),
             "create one that belongs to no stack",
         )),
         None => Ok((secret.id.clone(), String::from_utf8_lossy(&secret.spec().data).into_owned())),

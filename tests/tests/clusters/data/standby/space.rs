@@ -112,7 +112,7 @@ mod long {
         files::await_copy(&cluster)?;
         files::require_copied(&cluster, "n2", "file")?;
         let log = std::fs::read_to_string(cluster.lab.log("n2"))?;
-        ensure!(!log.contains("the standby copy fails"), "{log}");
+        ensure!(!log.contains("replication to the standby copy failed"), "{log}");
         cluster.down()
     }
 }

@@ -161,7 +161,7 @@ fn a_copy_of_a_disk_in_another_home_is_refused_and_takes_no_traffic() -> Result<
     // Some seconds later, it loads its stored assignments.
     eventually("the end of its boot", || {
         let log = std::fs::read_to_string(lab.log("n5"))?;
-        ensure!(log.contains("its stored tasks may not run"), "{log}");
+        ensure!(log.contains("stopping the stored tasks"), "{log}");
         sh(&cluster, "n5", "pgrep -f '^skep tunnel'")
     })?;
     connections.resume("the boot of a copy")?;

@@ -31,7 +31,7 @@ fn expensive_input(cluster: &Cluster, token: &str) -> Result<()> {
     };
     let outside = tempfile::tempdir()?;
     let (large, script) = (large_variable(), outside.path().join("script").display().to_string());
-    let budget = "exceeds its budget";
+    let budget = "exceeded its limit";
     for (dockerfile, reason) in [
         (format!("{large}{}{}", "FROM x\n".repeat(20_000), "FROM $a\n".repeat(300)), budget),
         (format!("FROM scratch AS s\n{large}{}", "FROM s AS s\n".repeat(2000)), budget),
@@ -57,7 +57,7 @@ fn templates(cluster: &Cluster) -> Result<()> {
     admin(cluster, &format!("{create} {} busybox", variables.join(" ")))?;
     eventually("the node rejects the task", || {
         let tasks = admin(cluster, "service ps --no-trunc large")?;
-        ensure!(tasks.contains("exceeds its budget"), "{tasks}");
+        ensure!(tasks.contains("exceeded its limit"), "{tasks}");
         Ok(())
     })
 }

@@ -257,7 +257,7 @@ fn a_search_does_not_believe_a_node(scene: &Scene) -> Result<()> {
     scene.impostor.answer(Reply::of(200, "", json!([{ "Id": scene.mine }])));
     let (status, response) =
         scene.http(&format!("POST /exec/{}/start", exec["Id"].as_str().context("no id")?), "", SECRET)?;
-    ensure!(status == 404 && response.contains("claim it"), "{response}");
+    ensure!(status == 404 && response.contains("report this id"), "{response}");
     ensure!(!scene.impostor.script.borrow().received.contains(SECRET));
     eventually("both claims", || {
         let (status, response) = scene.http(&format!("GET /containers/{}/json", scene.mine), "", "")?;

@@ -50,7 +50,7 @@ fn machines_with_one_host_name_keep_their_own_snapshots() -> io::Result<()> {
     let empty = tempfile::tempdir()?;
     for (name, created, last, problem) in [
         ("same", Timestamp::UNIX_EPOCH, content.path(), None),
-        ("again", Timestamp::now(), content.path(), Some("created again")),
+        ("again", Timestamp::now(), content.path(), Some("was recreated")),
         ("emptied", Timestamp::UNIX_EPOCH, empty.path(), Some("has no data")),
     ] {
         repository.volume_created = Some(Timestamp::UNIX_EPOCH);

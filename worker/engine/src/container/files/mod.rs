@@ -105,7 +105,7 @@ impl Containers {
         work: impl FnOnce(&View) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (runtime, id) = (&self.0.runtime, &container.id);
-        let failed = |error: skep_runtime::Error| Error::failed("the container's files can't be opened", &error);
+        let failed = |error: skep_runtime::Error| Error::failed("failed to open the container's file system", &error);
         // The lock prevents a start or removal meanwhile. A running container may take long to stop.
         let entry = self.find(id).ok().filter(|entry| !entry.phase().is_active());
         let _lock = match &entry {
@@ -123,7 +123,7 @@ impl Containers {
                         let target = around.target.display();
                         return Err(Error::Invalid(format!("mounted volume is marked read-only: {target}")));
                     }
-                    let failed = |error| Error::failed("the volume can't be opened", &error);
+                    let failed = |error| Error::failed("failed to open the volume", &error);
                     let (root, inside) = around.open(&cleaned).map_err(failed)?;
                     return on_own_thread(move || work(&View { root, path: inside, cleaned, mounts: Some(mounts) }))
                         .await?;
@@ -210,19 +210,20 @@ impl Containers {
         self.with_files(container, path, Access::Write, move |view| {
             let target = view.root.directory(&view.path).map_err(|error| not_found(&shown, &name, error.into()))?;
             let (first, archive) =
-                first_name(archive).map_err(|error| Error::failed("the archive can't be read", &error))?;
+                first_name(archive).map_err(|error| Error::failed("failed to read the archive", &error))?;
             if let Some(mounted) = view.mounts().iter().find(|mounted| mounted.target == view.cleaned.join(&first)) {
                 let target = mounted.target.display();
                 return Err(Error::Invalid(format!(
                     "{target} is mounted in container {name}, and can't be replaced: write to the file itself"
                 )));
             }
-            let unwritten = |error: io::Error| Error::failed("files can't be written", &error);
+            let unwritten = |error: io::Error| Error::failed("failed to copy files into the container", &error);
             let disk = target.try_clone().map_err(unwritten)?;
             let extract = || skep_image::extract_files(archive, target, owners, keep_kind, &Limits::default());
             let extracted =
                 if (uid, gid) == (0, 0) { Ok(extract()) } else { skep_runtime::creating_as(uid, gid, extract) };
-            let extracted = extracted.map_err(|error| Error::failed("files can't be written", &error))?;
+            let extracted =
+                extracted.map_err(|error| Error::failed("failed to copy files into the container", &error))?;
             extracted.map_err(|error| Error::Invalid(skep_common::error_chain(&error)))?;
             rustix::fs::syncfs(disk).map_err(|errno| unwritten(errno.into()))
         })
@@ -239,10 +240,10 @@ impl Containers {
         // Creates the file system of a container that has never run.
         self.with_files(container, "/", Access::Read, |_| Ok(())).await?;
         let root = self.0.runtime.root(&container.id, false).await;
-        let root = root.map_err(|error| Error::failed("the container's files can't be opened", &error))?;
+        let root = root.map_err(|error| Error::failed("failed to open the container's file system", &error))?;
         let first = self.0.runtime.first_ids(&container.id).await.unwrap_or_default();
         let packed = on_own_thread(move || skep_image::pack_files(&root, first, out)).await?;
-        packed.map_err(|error| Error::failed("the container can't be exported", &error))
+        packed.map_err(|error| Error::failed("failed to export the container", &error))
     }
 
     /// Lists the files that a container has changed, compared with its image.
@@ -260,7 +261,7 @@ impl Containers {
         Budget::new(CHANGES_TIME, CHANGES_BYTES)
             .run_blocking(move || changes(&upper, &record.spec.filesystem.layers))
             .await?
-            .map_err(|error| Error::failed("the container's changes can't be read", &error))
+            .map_err(|error| Error::failed("failed to list the container's changed files", &error))
     }
 }
 

@@ -76,7 +76,7 @@ impl Containers {
             let target = PathBuf::from(root::clean(&mount.target));
             all.push(Mounted { target, source, subpath, read_only: mount.read_only });
         }
-        let failed = |error: io::Error| Error::failed("the container's files can't be written", &error);
+        let failed = |error: io::Error| Error::failed("failed to write the container's files", &error);
         let files = match self.0.runtime.inspect(&container.id).await {
             Ok(record) => Some((tempfile::tempdir().map_err(failed)?, skep_runtime::network_files(&record.spec))),
             Err(_) => None,

@@ -243,7 +243,7 @@ impl Containers {
     /// this node.
     pub(crate) async fn close_local_sandbox(&self, id: &str) {
         if let Err(error) = self.0.networks.node.driver().close_sandbox(id).await {
-            tracing::error!(container.id = id, %error, "the container's network namespace can't be removed");
+            tracing::error!(container.id = id, %error, "failed to remove the container's network namespace");
         }
         self.release_local_addresses(id);
     }

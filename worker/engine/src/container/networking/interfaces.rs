@@ -32,7 +32,9 @@ impl Containers {
         };
         let (name, interface) = (&entry.record().name, format!("{DEFAULT_PREFIX}{number}"));
         Err(Error::conflict(
-            format!("container {name} was not connected: its own interface {interface} has the name for its gateway"),
+            format!(
+                "container {name} was not connected: the name {interface} is needed for its gateway, but is in use"
+            ),
             "rename that interface in the container",
         ))
     }

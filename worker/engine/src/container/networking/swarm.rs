@@ -156,7 +156,10 @@ impl Containers {
             });
         });
         if let Err(error) = forgotten {
-            tracing::warn!(container.id = entry.record().id, %error, "the container's record still has attachments to networks that it has left");
+            tracing::warn!(
+                container.id = entry.record().id, %error,
+                "failed to record that the container was disconnected from its networks"
+            );
         }
         for attachment in joined {
             self.release_attachment(attachment.service_id());

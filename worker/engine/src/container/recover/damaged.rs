@@ -24,7 +24,7 @@ impl Containers {
             match self.0.runtime.stop(&id, GRACE).await {
                 Ok(_) | Err(skep_runtime::Error::NotFound(_)) => {}
                 Err(error) => {
-                    tracing::error!(container.id = id, %error, "a container without a record can't be stopped")
+                    tracing::error!(container.id = id, %error, "failed to stop a container whose metadata was lost")
                 }
             }
             let made = self.0.runtime.inspect(&id).await.ok();
@@ -35,9 +35,12 @@ impl Containers {
                 Ok(entry) => tracing::error!(
                     container.id = id,
                     container.name = entry.record().name,
-                    "the container's record was damaged: it was stopped; save its files, and create it again"
+                    "stopped the container because its metadata was damaged; copy out its files, and create it again"
                 ),
-                Err(error) => tracing::error!(container.id = id, %error, "the container can't be recovered"),
+                Err(error) => tracing::error!(
+                    container.id = id, %error,
+                    "failed to recover a container whose metadata was damaged"
+                ),
             }
         }
     }

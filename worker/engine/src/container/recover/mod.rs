@@ -33,7 +33,7 @@ impl Containers {
     /// tasks later.
     pub async fn recover(&self) {
         if let Err(error) = self.0.runtime.restore_network_mounts().await {
-            tracing::error!(%error, "network namespaces of running containers can't be mounted");
+            tracing::error!(%error, "failed to remount the network namespaces of running containers");
         }
         self.restore_lost().await;
         self.recover_task_volumes().await;
@@ -53,7 +53,7 @@ impl Containers {
         self.0.networks.recover_node_networks(&mut local);
         self.recover_task_changes(&mut local);
         if let Err(error) = self.0.networks.local.renew_default(|id| local.networks.contains_key(id)) {
-            tracing::warn!(%error, "the default network stays as it was");
+            tracing::warn!(%error, "failed to update the default network; keeping its previous settings");
         }
         self.0.networks.local.add_named_bridges(&mut local);
         // A single update, so that running containers never lose their networks.
@@ -106,7 +106,10 @@ impl Containers {
             && !runs
             && let Err(error) = self.remove(&record.id, false, true).await
         {
-            tracing::error!(container.id = record.id, %error, "the container can't be removed");
+            tracing::error!(
+                container.id = record.id, %error,
+                "failed to remove an exited container that was started with --rm"
+            );
         }
     }
 
@@ -134,7 +137,10 @@ impl Containers {
                 Container::Running
             }
             (RecoveredState::Running, _) => {
-                tracing::warn!(container.id = record.id, "the container's shim does not answer; it counts as running");
+                tracing::warn!(
+                    container.id = record.id,
+                    "the container's shim process does not respond; assuming that the container is running"
+                );
                 facts.process.started_ns = record.created_ns;
                 Container::Running
             }
@@ -209,9 +215,15 @@ impl Containers {
                     }
                     Ok(Err(error)) => {
                         let path = target.display();
-                        tracing::warn!(container.id = id, %path, %error, "the container has no API socket until it restarts");
+                        tracing::warn!(
+                            container.id = id, %path, %error,
+                            "failed to remount the API socket in the container; restart the container to restore it"
+                        );
                     }
-                    Err(error) => tracing::warn!(container.id = id, %error, "API socket not mounted again"),
+                    Err(error) => tracing::warn!(
+                        container.id = id, %error,
+                        "failed to remount the API socket in the container"
+                    ),
                 }
             }
         }

@@ -404,12 +404,12 @@ impl<S: Steps + TaskSteps> Executor<S> {
             return;
         }
         if now.addresses != before.addresses && !self.steps.is_ready(&self.entry, container, RequiredPorts::Any).await {
-            tracing::warn!("none of the changed published ports accepts connections");
+            tracing::warn!("the task is not ready: its published ports changed, and none accepts connections");
             facts.readiness = Readiness::Failing(FailedCheck::ClosedPorts(None));
         } else if now.h2c != before.h2c {
             let answers = Box::pin(self.steps.ask(&self.entry, task, ANSWER_TIMEOUT_MAX)).await;
             if answers.values().any(|answer| *answer == Answer::Silence) {
-                tracing::warn!("the task does not answer in the changed protocol");
+                tracing::warn!("the task stopped responding after its HTTP/2 (h2c) setting changed");
                 facts.former_answers.clear();
                 facts.readiness = Readiness::Failing(FailedCheck::Silence);
             }

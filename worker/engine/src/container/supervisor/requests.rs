@@ -190,9 +190,9 @@ impl Containers {
     pub(super) fn prevent_restarts(&self, entry: &ContainerEntry) {
         if let Err(error) = self.change(entry, |record| record.wanted = false) {
             let mut record = Arc::unwrap_or_clone(entry.record());
-            tracing::warn!(container.id = record.id, %error, "the end of the container can't be saved now");
+            tracing::warn!(container.id = record.id, %error, "failed to save the container's stopped state; retrying");
             if let Err(error) = self.0.records.mark(&record.id) {
-                tracing::warn!(container.id = record.id, %error, "the container can't be marked as stopped");
+                tracing::warn!(container.id = record.id, %error, "failed to mark the container as stopped");
             }
             let retries = self.clone().save_end(record.id.clone());
             record.wanted = false;
@@ -215,7 +215,10 @@ impl Containers {
             }
             if is_last {
                 if !self.0.records.is_marked(&id) {
-                    tracing::error!(container.id = id, "the stop is not saved; the next daemon may undo it");
+                    tracing::error!(
+                        container.id = id,
+                        "failed to save the container's stopped state; it may start again when the daemon restarts"
+                    );
                 }
                 return;
             }

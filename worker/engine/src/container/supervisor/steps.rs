@@ -223,7 +223,7 @@ impl Steps for NodeSteps {
         task.set_sandbox_open(false);
         let closed = self.0.0.networks.node.driver().close_sandbox(&entry.sandbox_id()).await;
         // The managers give the task's addresses away after this step, so it is repeated until it succeeds.
-        closed.map_err(|error| Error::failed("the container's network namespace can't be removed", &error))?;
+        closed.map_err(|error| Error::failed("failed to remove the container's network namespace", &error))?;
         self.0.0.networks.leave_node_networks(&task.container.task_id);
         self.0.discard_task_changes(entry);
         Ok(())

@@ -51,7 +51,7 @@ pub fn check_http_port(image: &ImageConfig) -> Result<(), Hinted> {
         _ => format!("several TCP ports: {}", ports.join(", ")),
     };
     Err(Hinted::new(
-        format!("the port for its host name is not known, because the image exposes {exposed}"),
+        format!("can't choose a port for the service's HTTP route: the image exposes {exposed}"),
         format!("give the service the label {HTTP_PORT}"),
     ))
 }

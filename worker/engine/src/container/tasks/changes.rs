@@ -73,7 +73,10 @@ impl TaskChanges {
     fn remove(&self, id: &str) {
         let stored = self.by_container.lock().remove(id);
         if let Some(Err(error)) = stored.map(|_| self.records.remove(id)) {
-            tracing::warn!(container.id = id, %error, "the record of the task's changes stays until the daemon restarts");
+            tracing::warn!(
+                container.id = id, %error,
+                "failed to remove the task's saved settings; the next daemon start removes them"
+            );
         }
     }
 }
@@ -106,7 +109,10 @@ impl Containers {
                 continue;
             };
             if let Err(error) = attach::restore(local, &Owner::Task(task_id.clone()), &stored, &self.0.networks.local) {
-                tracing::error!(task.id = %task_id, %error, "the networks that a user connected can't be restored");
+                tracing::error!(
+                    task.id = %task_id, %error,
+                    "failed to reconnect the task to the networks added with \"docker network connect\""
+                );
             }
         }
     }

@@ -207,7 +207,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "the tasks of an earlier daemon can't be listed; retrying with the next assignment"
+                    "failed to list the tasks from before the daemon restart; retrying at the next task update"
                 );
                 return false;
             }
@@ -232,7 +232,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
         self.context.stop.cancel();
         self.tasks.close();
         if tokio::time::timeout(within, self.tasks.wait()).await.is_err() {
-            tracing::warn!(tasks = self.tasks.len(), "supervisors of tasks did not end in time");
+            tracing::warn!(tasks = self.tasks.len(), "timed out while waiting for task supervisors to stop");
         }
     }
 

@@ -99,7 +99,7 @@ impl TaskSteps for NodeSteps {
             // The process may never have started. So it counts as running only if the task has to end, and then gets
             // its signals.
             silent @ Err(skep_runtime::Error::Unresponsive(_)) if task.container.desired > Desired::Running => silent,
-            state => Ok(state.map_err(|error| Error::failed("the container can't be read", &error))?),
+            state => Ok(state.map_err(|error| Error::failed("failed to read the container's state", &error))?),
         };
         let stored = runtime.inspect(id).await.ok();
         let image_id = stored.as_ref().and_then(|stored| spec::label(&stored.labels, spec::IMAGE_LABEL));

@@ -90,7 +90,7 @@ async fn a_start_is_completed_after_the_client_has_gone_and_while_the_daemon_sto
     container.steps.gate.as_ref().unwrap().add_permits(1);
     assert_eq!(container.steps().await, START);
     let late = container.request(Request::Stop).await;
-    assert!(matches!(&late, Err(Error::Failed(text)) if text.contains("not supervised")), "{late:?}");
+    assert!(matches!(&late, Err(Error::Failed(text)) if text.contains("temporarily unavailable")), "{late:?}");
 }
 
 #[tokio::test(start_paused = true)]
