@@ -143,7 +143,7 @@ pub enum Error {
     )]
     Forced(#[source] store::Error),
     /// No manager accepted the request to join or leave the Raft group.
-    #[error("manager {address} did not change the membership of this node: {reason}")]
+    #[error("this node failed to join or leave the group of managers at {address}: {reason}")]
     Membership {
         /// The manager that was asked last.
         address: String,

@@ -70,7 +70,7 @@ pub enum Error {
     #[error("all {count} addresses of gateway subnet {0} are in use; choose a larger one", count = .0.host_count())]
     GatewayFull(Ipv4Net),
     /// Sandboxes of an earlier daemon could not be read yet.
-    #[error("can't assign gateway addresses yet: failed to read which ones existing containers use ({0}); retrying")]
+    #[error("can't connect new containers yet: failed to read the IP addresses of running ones ({0}); retrying")]
     UnreadSandboxes(String),
     /// The rules of another program's firewall can't be changed.
     #[error("failed to update the firewall: {0}")]

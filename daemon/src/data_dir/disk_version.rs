@@ -28,7 +28,8 @@ pub(crate) enum Error {
     Older { dir: PathBuf },
     /// The file contains no number.
     #[error(
-        "{path} is damaged; write {OLDEST_DISK} into it, and start the newest version of Skep that has run on this node"
+        "the format version file {path} is damaged; replace its content with the number {OLDEST_DISK}. Don't start an \
+         older version of Skep than this node ran before"
     )]
     Damaged { path: PathBuf },
     /// The file can't be read or written.

@@ -50,8 +50,10 @@ impl Member {
                     Ok(Ok(())) => must_restart = false,
                     Ok(Err(error)) => {
                         let error = format!("{error:#}");
-                        tracing::warn!(error, "this manager could not start again");
-                        self.set_group_error(|_| Some(format!("this manager could not start again: {error}")));
+                        tracing::warn!(error, "failed to restart this manager to rejoin the other managers");
+                        self.set_group_error(|_| {
+                            Some(format!("failed to restart this manager to rejoin the other managers: {error}"))
+                        });
                     }
                     Err(error) => tracing::error!(error = %error, "the restart of this manager panicked"),
                 }

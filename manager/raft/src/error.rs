@@ -130,8 +130,9 @@ pub enum Error {
     /// A new member can't reach the leader at the address that the leader advertises. With a vote, it could not replace
     /// the leader.
     #[error(
-        "the new manager at {address} can't reach the leader ({reason}): give the leader an address that all managers reach. If it is \
-         the only manager, run there: skep swarm init --force-new-cluster --advertise-addr ADDRESS"
+        "the new manager at {address} can't reach the leader ({reason}): give the leader an address that all \
+         managers reach. If the leader is the only manager, run on the leader: \
+         skep swarm init --force-new-cluster --advertise-addr ADDRESS"
     )]
     LeaderNotReached {
         /// The new member's address.

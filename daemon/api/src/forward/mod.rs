@@ -247,7 +247,7 @@ fn without_manager(target: &Target) -> Result<Destination, ApiError> {
 fn filter_place(forwarder: &Forwarder, uri: &Uri) -> Result<Option<Destination>, ApiError> {
     let Some((names, uri)) = take_filter(uri, "node") else { return Ok(None) };
     let [name] = names.as_slice() else {
-        return Err(ApiError::bad_request("invalid filter 'node': name one node"));
+        return Err(ApiError::bad_request("invalid filter 'node': this request accepts exactly one node"));
     };
     Ok(Some(Destination::of(forwarder.others.node(name)?, uri)))
 }
