@@ -64,12 +64,13 @@ impl Candidates {
             None => ASSIGNED.to_owned(),
         };
         let status = Arc::new(draft.status(TaskState::Assigned, &message));
+        // A one-off task runs beside the other users of its data.
+        let is_one_off = view.service(group.service_id).is_some_and(|service| service.one_off().is_some());
+        let needs_data_alone = group.has_data && !is_one_off;
         for (task, node) in group.unbound.iter().zip(&chosen) {
             let node = self.table.id(*node);
             // A node that has not reported a new volume yet does not bind tasks, but may already write to it.
-            if group.has_data
-                && let Some(writer) = former_writer(view, task, node)
-            {
+            if needs_data_alone && let Some(writer) = former_writer(view, task, node) {
                 explain::block(draft, task, Wait::Node, &explain::stopping(view, writer));
                 continue;
             }
