@@ -16,6 +16,10 @@ const MAX_IMAGE_VOLUMES: usize = 64;
 const MAX_NAMED_PORTS: usize = 10;
 /// The most characters of a message about values of an image.
 const MAX_MESSAGE: usize = 400;
+/// Has a file for each interpreter that the kernel knows.
+const BINFMT_MISC: &str = "/proc/sys/fs/binfmt_misc";
+/// How the names of those files begin for CPU emulators.
+const EMULATORS: [&str; 2] = ["qemu", "rosetta"];
 
 /// Checks that a task can run with an image. `needs_port`: the service has a host name, and no label with its port.
 ///
@@ -36,6 +40,29 @@ pub fn check_image(container: &ContainerSpec, image: &ImageConfig, needs_port: b
         Hinted::new(why, "correct the image, or give the service a value of its own")
     })?;
     if needs_port { check_http_port(image) } else { Ok(()) }
+}
+
+/// Checks that a node can execute the binaries of an image. A registry sends an image without an index to nodes of any
+/// architecture. Both architectures have their OCI names.
+pub(super) fn check_architecture(
+    name: &str,
+    of_image: &str,
+    of_node: &str,
+    has_emulator: impl FnOnce() -> bool,
+) -> Result<(), Hinted> {
+    let is_32_bit_variant = matches!((of_image, of_node), ("386", "amd64") | ("arm", "arm64"));
+    if of_image.is_empty() || of_image == of_node || is_32_bit_variant || has_emulator() {
+        return Ok(());
+    }
+    let why = text::line(&format!("image {name} is for {of_image}, but this node is {of_node}"), MAX_MESSAGE);
+    Err(Hinted::new(why, format!("build it with --platform linux/{of_node}")))
+}
+
+/// Whether this node's kernel runs the binaries of other architectures with an emulator.
+pub(super) fn has_emulator() -> bool {
+    let is_emulator = |name: &str| EMULATORS.iter().any(|emulator| name.starts_with(emulator));
+    let mut interpreters = std::fs::read_dir(BINFMT_MISC).into_iter().flatten().flatten();
+    interpreters.any(|entry| entry.file_name().to_str().is_some_and(is_emulator))
 }
 
 /// Checks that an image names the port for a host name.
@@ -81,6 +108,14 @@ pub(super) fn exposed_ports(image: &ImageConfig) -> impl Iterator<Item = PortCon
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_image_for_another_architecture_needs_an_emulator() {
+        for (of_image, is_native) in [("amd64", true), ("386", true), ("", true), ("arm64", false), ("arm", false)] {
+            assert_eq!(check_architecture("web", of_image, "amd64", || false).is_ok(), is_native, "{of_image}");
+            assert!(check_architecture("web", of_image, "amd64", || true).is_ok(), "{of_image}");
+        }
+    }
 
     #[test]
     fn images_that_no_task_can_run_with_are_refused() {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use skep_common::{Hinted, error_chain};
 use skep_image::reference::by_source;
-use skep_image::{Image, ImageConfig};
+use skep_image::{Image, ImageConfig, host_architecture};
 use skep_lifecycle::{Answer, Answers, Container, Desired, Exclusive, Facts, Sandbox};
 use skep_net_plan::NodePort;
 use skep_netdrv::{Namespace, NamespaceError};
@@ -165,6 +165,8 @@ impl TaskSteps for NodeSteps {
                 .await?;
         }
         let image = self.0.fetch_image(task, &spec).await?;
+        admission::check_architecture(&spec.image, &image.architecture, host_architecture(), admission::has_emulator)
+            .map_err(|why| Error::Invalid(why.into()))?;
         let needs_port = task.container.routed_at.as_ref().is_some_and(|at| at.address.port() == 0);
         admission::check_image(&spec, &image.config, needs_port).map_err(|why| Error::Invalid(why.into()))?;
         self.0.check_paths(spec).await?;
