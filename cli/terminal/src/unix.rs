@@ -95,6 +95,23 @@ impl SignalSet {
         Self::of(&[SignalKind::terminate()])
     }
 
+    /// The signals that would end this process and can be passed on to another one, each with its name.
+    pub fn forwardable() -> io::Result<Vec<(&'static str, Self)>> {
+        let mut kinds = vec![
+            ("SIGINT", SignalKind::interrupt()),
+            ("SIGTERM", SignalKind::terminate()),
+            ("SIGQUIT", SignalKind::quit()),
+            ("SIGUSR1", SignalKind::user_defined1()),
+            ("SIGUSR2", SignalKind::user_defined2()),
+            ("SIGALRM", SignalKind::alarm()),
+        ];
+        // A handler would undo `nohup`.
+        if is_ignored(SignalKind::hangup()) == Some(false) {
+            kinds.push(("SIGHUP", SignalKind::hangup()));
+        }
+        kinds.into_iter().map(|(name, kind)| Ok((name, Self::of(&[kind])?))).collect()
+    }
+
     fn of(kinds: &[SignalKind]) -> io::Result<Self> {
         kinds.iter().copied().map(signal).collect::<io::Result<_>>().map(Self)
     }
@@ -103,4 +120,12 @@ impl SignalSet {
     pub async fn recv(&mut self) {
         futures::future::select_all(self.0.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
     }
+}
+
+/// Whether this process ignores a signal. `None`: the system has no `/proc`. See proc_pid_status(5).
+fn is_ignored(kind: SignalKind) -> Option<bool> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    let mask = u64::from_str_radix(mask.trim(), 16).ok()?;
+    Some(mask & (1 << (kind.as_raw_value() - 1)) != 0)
 }

@@ -144,6 +144,11 @@ impl SignalSet {
         Self::end()
     }
 
+    /// The events that can be passed on to a process on Linux, each with the name of its signal.
+    pub fn forwardable() -> io::Result<Vec<(&'static str, Self)>> {
+        Ok(vec![("SIGINT", Self::interrupt()?), ("SIGTERM", Self::terminate()?)])
+    }
+
     /// Waits for the event. A cancelled call loses none.
     pub async fn recv(&mut self) {
         match &mut self.0 {

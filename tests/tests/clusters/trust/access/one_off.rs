@@ -54,9 +54,10 @@ fn the_command_has_what_the_service_has(cluster: &Cluster) -> Result<()> {
 
 /// A CI job that is cancelled sends a signal to the client only.
 fn signals_of_the_client_reach_the_command(cluster: &Cluster) -> Result<()> {
-    let script = "trap 'exit 21' INT; trap 'exit 22' TERM; echo started; sleep 1000 >&- 2>&- & wait";
+    let script = "trap 'exit 21' INT; trap 'exit 22' TERM; trap 'exit 23' USR1; \
+                  echo started; sleep 1000 >&- 2>&- & wait";
     for line in ["service run shop_web", "run --rm --name cancelled-run-1 busybox"] {
-        for (signal, code) in [("INT", 21), ("TERM", 22)] {
+        for (signal, code) in [("INT", 21), ("TERM", 22), ("USR1", 23)] {
             let mut command = skep(cluster, None, line, None)?;
             let mut client = command.args(["sh", "-c", script]).stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
             BufReader::new(client.stdout.as_mut().context("no output")?).read_line(&mut String::new())?;
