@@ -71,29 +71,37 @@ pub(super) fn write(path: &str, dockerfile: &str, text: Option<&[u8]>, out: impl
     let root = Path::new(path);
     let mut archive = upload::archive(out);
     let add = |path: &Path, name: &str| platform::append(&mut archive, path, Path::new(name));
-    visit_files(root, &[dockerfile, ".dockerignore"], add)?;
+    visit_files(root, dockerfile, add)?;
     if let Some(text) = text {
         add_text(&mut archive, dockerfile, text)?;
     }
     archive.into_inner()?.flush()
 }
 
-fn read_dockerignore(root: &Path) -> io::Result<Excluded> {
-    let ignored = match input::read_referenced(&root.join(".dockerignore")) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Vec::new(),
-        read => read.map_err(|error| io::Error::other(format!(".dockerignore: {error}")))?,
-    };
-    Excluded::parse(&String::from_utf8_lossy(&ignored)).map_err(|why| io::Error::other(format!(".dockerignore: {why}")))
+/// The patterns of the first of these files that exists.
+fn read_dockerignore(root: &Path, names: [&str; 2]) -> io::Result<Excluded> {
+    for name in names {
+        let text = match input::read_referenced(&root.join(name)) {
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => continue,
+            read => read.map_err(|error| io::Error::other(format!("{name}: {error}")))?,
+        };
+        let parsed = Excluded::parse(&String::from_utf8_lossy(&text));
+        return parsed.map_err(|why| io::Error::other(format!("{name}: {why}")));
+    }
+    Ok(Excluded::default())
 }
 
 /// Calls `visit` with the path and the name of each entry of the context in `root`, in the order of their names.
-/// `keep`: the files that belong to it even if `.dockerignore` excludes them.
+/// `dockerfile`: its name in the context.
 pub(crate) fn visit_files(
     root: &Path,
-    keep: &[&str],
+    dockerfile: &str,
     mut visit: impl FnMut(&Path, &str) -> io::Result<()>,
 ) -> io::Result<()> {
-    let excluded = read_dockerignore(root)?;
+    let own_dockerignore = format!("{dockerfile}.dockerignore");
+    let excluded = read_dockerignore(root, [&own_dockerignore, ".dockerignore"])?;
+    // The node needs these even if they are excluded.
+    let keep = [dockerfile, &own_dockerignore, ".dockerignore"];
     let mut entries = WalkDir::new(root).min_depth(1).max_open(MAX_OPEN).sort_by_file_name().into_iter();
     while let Some(entry) = entries.next().transpose().map_err(unreadable)? {
         let name = &*with_slashes(entry.path().strip_prefix(root).map_err(io::Error::other)?);
@@ -154,11 +162,16 @@ mod tests {
             std::fs::write(dir.path().join(name), name).unwrap();
         }
         std::fs::write(dir.path().join(".dockerignore"), "*\r\n!a\r\n!sub/d\r\n").unwrap();
+        assert_eq!(sent_names(dir.path()), [".dockerignore", "Dockerfile", "a", "sub/d"]);
+
+        std::fs::write(dir.path().join("Dockerfile.dockerignore"), "*\n!b\n").unwrap();
+        assert_eq!(sent_names(dir.path()), [".dockerignore", "Dockerfile", "Dockerfile.dockerignore", "b"]);
+    }
+
+    fn sent_names(context: &Path) -> Vec<String> {
         let mut sent = Vec::new();
-        write(dir.path().to_str().unwrap(), "Dockerfile", None, &mut sent).unwrap();
+        write(context.to_str().unwrap(), "Dockerfile", None, &mut sent).unwrap();
         let mut archive = tar::Archive::new(sent.as_slice());
-        let names: Vec<String> =
-            archive.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().display().to_string()).collect();
-        assert_eq!(names, [".dockerignore", "Dockerfile", "a", "sub/d"]);
+        archive.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().display().to_string()).collect()
     }
 }

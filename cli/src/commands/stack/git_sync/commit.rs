@@ -92,7 +92,8 @@ impl CheckedOutFiles {
     fn note_build(&self, build: &Build) -> io::Result<()> {
         let context = Path::new(&build.context);
         self.note_use(context);
-        builder::context::visit_files(context, &[], |path, _| {
+        let dockerfile = build.dockerfile.as_deref().and_then(|path| path.strip_prefix(context).ok()?.to_str());
+        builder::context::visit_files(context, dockerfile.unwrap_or("Dockerfile"), |path, _| {
             self.note_use(path);
             Ok(())
         })
