@@ -110,6 +110,12 @@ impl BackupPlan {
         BACKUP_TARGET.parse(labels).is_ok_and(|target| target.is_some_and(|target| !target.is_empty()))
     }
 
+    /// Whether a volume keeps its plan when the labels of its mount change from `old` to `new`. Labels without a
+    /// repository only say how to read the volume, so they don't end a schedule that `skep backup enable` has set.
+    pub fn outlives_mount_labels(of_volume: &Labels, old: &Labels, new: &Labels) -> bool {
+        Self::has_target(of_volume) && !Self::has_target(old) && !Self::has_target(new)
+    }
+
     /// Whether the labels of a volume name this repository.
     pub fn is_target(labels: &Labels, target: &str) -> bool {
         let own = BACKUP_TARGET.read(labels).unwrap_or_default();

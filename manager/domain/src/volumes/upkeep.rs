@@ -112,7 +112,8 @@ fn take_labels(state: &State, volume: &mut Volume, users: &[Mounter<'_>], has_sa
     let Some((_, labels)) = labelled.max_by_key(|(rank, _)| *rank) else { return };
     let plan = BackupPlan::labels(&labels);
     // A service that only names the volume ends no plan by coming, or by staying when the others go.
-    if plan != BackupPlan::labels(&volume.labels) && (has_same_users || !labels.is_empty()) {
+    let has_changed = plan != BackupPlan::labels(&volume.labels) && (has_same_users || !labels.is_empty());
+    if has_changed && !BackupPlan::outlives_mount_labels(&volume.backup_labels, &volume.labels, &plan) {
         volume.backup_labels = plan;
         (volume.backup_pending, volume.backup_unconfirmed) = (true, false);
     }

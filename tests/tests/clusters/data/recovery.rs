@@ -167,6 +167,25 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
 }
 
 #[test]
+fn a_schedule_outlives_changes_of_the_commands_in_a_mount() -> Result<()> {
+    let site = Site::up("labels", 2)?;
+    let mount = |dump: &str| format!("'source=data,target=/data,volume-label=skep.backup.dump=echo {dump}'");
+    site.start_db(&format!("--mount {}", mount("first")))?;
+    let enable =
+        |name: &str| format!("skep backup enable {name} -r $PWD/own --env-file $PWD/env --schedule '0 0 29 2 *'");
+    site.run("n1", &enable("data"))?;
+    site.run("n1", &format!("skep service update --mount-add {} db", mount("second")))?;
+    site.run("n1", "skep backup create data")?;
+    site.run("n2", "skep backup restore copy --from data -r $PWD/own --env-file $PWD/env")?;
+    assert_eq!(fs::read_to_string(site.file("n2", "copy/skep.dump")?)?, "second\n");
+
+    // The volume of a container gets the labels of its mount with each new container.
+    let container = format!("skep run --rm --mount {} busybox true", mount("local").replace("=data", "=local"));
+    site.run("n1", &format!("{container}; {}; {container}; skep backup create local", enable("local")))?;
+    site.cluster.down()
+}
+
+#[test]
 fn a_backup_replaces_the_content_of_a_volume_that_is_in_use() -> Result<()> {
     let site = Site::up("restore", 2)?;
     let has_btrfs = fs::exists("/sys/fs/btrfs")?;

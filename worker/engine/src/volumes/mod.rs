@@ -222,9 +222,11 @@ impl Volumes {
             }
             let wanted = wanted(mount);
             let plan = BackupPlan::labels(&wanted.labels);
-            check_restriction(mount, &*self.create(wanted).await?)?;
+            let volume = self.create(wanted).await?;
+            check_restriction(mount, &volume)?;
+            let keeps_plan = BackupPlan::outlives_mount_labels(&volume.labels, &volume.mount_plan, &plan);
             // For a volume of the cluster, the managers say when the plan changes.
-            if !plan.is_empty() && !claim.named {
+            if !plan.is_empty() && !claim.named && !keeps_plan {
                 self.set_backup_labels(&mount.source, plan).await?;
             }
         }
