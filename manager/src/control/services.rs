@@ -7,10 +7,10 @@ use skep_domain::one_off;
 use skep_domain::services::counts::{TaskCounts, count_tasks};
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{
-    Action, CreateOneOffRequest, CreateServiceRequest, CreateServiceResponse, Empty, GetRequest, ListServicesRequest,
-    ListServicesResponse, ObjectKind, RebalanceAllRequest, RebalanceAllResponse, RebalanceServiceRequest,
-    RebalanceServiceResponse, RemoveServiceResponse, Service, ServiceProgress, ServiceSpec, ServiceView,
-    UpdateServiceRequest, UpdateServiceResponse,
+    Action, Annotations, CreateOneOffRequest, CreateServiceRequest, CreateServiceResponse, Empty, GetRequest,
+    ListServicesRequest, ListServicesResponse, ObjectKind, RebalanceAllRequest, RebalanceAllResponse,
+    RebalanceServiceRequest, RebalanceServiceResponse, RemoveServiceResponse, Service, ServiceProgress, ServiceSpec,
+    ServiceView, UpdateServiceRequest, UpdateServiceResponse,
 };
 use skep_state::State;
 use tonic::Status;
@@ -117,30 +117,43 @@ fn warnings(state: &State, spec: &validate::Valid<ServiceSpec>) -> Vec<String> {
     validate::warnings(spec).into_iter().chain(of_state).chain(of_data).collect()
 }
 
-/// Lets an earlier specification use the current version of secrets and configs whose former version was removed.
-/// Returns a warning for each.
+/// Lets an earlier specification use the current version of secrets and configs that were removed. Returns a warning
+/// for each, and for those that return because old tasks still have them.
 fn use_current_versions(state: &State, spec: &mut ServiceSpec) -> Vec<String> {
     let mut warnings = Vec::new();
-    let mut warn = |kind: &str, name: &str| {
-        warnings.push(format!(
-            "the {kind} {name} was updated and its previous version was removed, so the service gets the current content"
-        ));
-    };
-    for container in spec.task.iter_mut().flat_map(|task| &mut task.container) {
-        for reference in container.secrets.iter_mut().filter(|used| state.secret(used.secret_id()).is_none()) {
-            if let Some(current) = state.secrets().find(|secret| secret.name() == reference.secret_name) {
-                reference.secret_id.clone_from(&current.id);
-                warn("secret", &reference.secret_name);
-            }
-        }
-        for reference in container.configs.iter_mut().filter(|used| state.config(used.config_id()).is_none()) {
-            if let Some(current) = state.configs().find(|config| config.name() == reference.config_name) {
-                reference.config_id.clone_from(&current.id);
-                warn("config", &reference.config_name);
-            }
-        }
+    let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else { return warnings };
+    for used in &mut container.secrets {
+        let stored = state.secret(used.secret_id());
+        let current = state.secrets().find(|secret| secret.name() == used.secret_name).map(|secret| &secret.id);
+        let stored = stored.as_ref().map(|secret| secret.spec().annotations());
+        let outcome = use_current_version(&mut used.secret_id, stored, current);
+        warnings.extend(outcome.map(|outcome| format!("secret {} {outcome}", used.secret_name)));
+    }
+    for used in &mut container.configs {
+        let stored = state.config(used.config_id());
+        let current = state.configs().find(|config| config.name() == used.config_name).map(|config| &config.id);
+        let stored = stored.as_ref().map(|config| config.spec().annotations());
+        let outcome = use_current_version(&mut used.config_id, stored, current);
+        warnings.extend(outcome.map(|outcome| format!("config {} {outcome}", used.config_name)));
     }
     warnings
+}
+
+/// Replaces the `id` of a removed secret or config by that of the `current` one with its name. Returns the end of a
+/// warning.
+fn use_current_version(
+    id: &mut String,
+    stored: Option<&Annotations>,
+    current: Option<&String>,
+) -> Option<&'static str> {
+    if stored.is_some_and(|annotations| !annotations.is_removed()) {
+        return None;
+    }
+    let Some(current) = current else {
+        return stored.map(|_| "was removed, but old tasks still use it, so the rollback restores it");
+    };
+    id.clone_from(current);
+    Some("no longer has the content of that revision, so the service gets its current content")
 }
 
 /// Starts the removal of a service. The leader's plans stop its tasks, and then remove it.
