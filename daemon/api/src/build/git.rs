@@ -161,18 +161,18 @@ impl Fetch {
     /// `pack`: the temporary file for each pack.
     fn all(&self, pack: &Path, target: &mut dyn CheckoutTarget) -> Result<Commit, Error> {
         let mut total = Size::default();
-        let mut one = |repository: &Repository, prefix: &Path| {
-            let written = self.one(repository, prefix, pack, &mut *target, &mut total);
-            written.map_err(|why| Error { url: repository.url.clone(), why })
-        };
-        let (commit, mut left) = one(&self.root, Path::new(""))?;
+        let mut one = |repository: &Repository, prefix: &Path| self.one(repository, prefix, pack, target, &mut total);
+        let (commit, mut left) = one(&self.root, Path::new("")).map_err(|why| self.error(why))?;
         let mut fetched = 0;
         while let Some(module) = left.pop().filter(|_| self.access.submodules) {
             fetched += 1;
             if fetched + left.len() > MAX_SUBMODULES {
                 return Err(self.error(too_many_submodules()));
             }
-            left.extend(one(&module.repository, &module.path)?.1);
+            let (_, nested) = one(&module.repository, &module.path).map_err(|why| {
+                self.error(io::Error::new(why.kind(), format!("submodule {}: {why}", module.path.display())))
+            })?;
+            left.extend(nested);
         }
         Ok(commit)
     }

@@ -37,7 +37,7 @@ const WIDTH: usize = 120;
 
 /// Marks an error that the files alone have caused.
 #[derive(Debug, thiserror::Error)]
-#[error("invalid Compose files")]
+#[error("its files can't be deployed")]
 struct InvalidFiles;
 
 /// Returns when the node has another binary, with which the task then starts again.

@@ -16,13 +16,14 @@ pub(super) fn find(root: &Path, path: &Path) -> Option<Hinted> {
     let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok())?;
     let name = existing.strip_prefix(root).ok().filter(|name| !name.as_os_str().is_empty())?.display();
     if is_pointer(&existing) {
-        let hint = "commit it as an ordinary file, list it in .dockerignore, or build the image in your pipeline";
+        let hint =
+            "commit it as an ordinary file; if it is in a build context but not needed, list it in .dockerignore";
         return Some(Hinted::new(format!("{name} is stored in Git LFS, which Git sync does not fetch"), hint));
     }
     // Git stores no other empty directories.
     let is_submodule = existing.read_dir().is_ok_and(|mut entries| entries.next().is_none());
     is_submodule.then(|| {
-        let hint = "run \"skep stack follow\" with the URL and --submodules, or list it in .dockerignore";
+        let hint = "run \"skep stack follow\" with the URL and --submodules";
         Hinted::new(format!("{name} is a submodule that was not fetched"), hint)
     })
 }

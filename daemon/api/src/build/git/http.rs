@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use bytes::{Buf, Bytes};
 use gix_transport::client::blocking_io::http::{GetResponse, Http, PostBodyDataKind, PostResponse};
-use reqwest::{Client, Method, RequestBuilder, Response, Url, header};
+use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url, header};
 use skep_registry::redirect::Redirects;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -122,8 +122,14 @@ impl Exchange {
         let redirects = Redirects { client: &shared.client, server: &shared.server, allow_downgrade: false };
         let url = Url::parse(&self.url).map_err(io::Error::other)?;
         let response = self.backend.wait(redirects.send(&self.method, url, prepare))?;
-        if !response.status().is_success() {
-            return Err(io::Error::other(format!("the server returned {}", response.status())));
+        let status = response.status();
+        if !status.is_success() {
+            let cause = match (status, &shared.login) {
+                (StatusCode::UNAUTHORIZED, None) => ": the repository needs credentials",
+                (StatusCode::UNAUTHORIZED, Some(_)) => ": it rejected the credentials",
+                _ => "",
+            };
+            return Err(io::Error::other(format!("the server returned {status}{cause}")));
         }
         if let Some((base, _)) = response.url().as_str().rsplit_once(FIRST_REQUEST) {
             shared.moved_to.replace(Some(base.to_owned()));

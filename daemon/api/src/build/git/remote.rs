@@ -91,8 +91,14 @@ impl Remote {
             arguments.deepen(1);
         }
         let mut answer = arguments.send(&mut self.transport, true).map_err(failed)?;
-        if !Response::from_line_reader(version, HASH, &mut answer, true, false).map_err(failed)?.has_pack() {
-            return Err(invalid(format!("the server has no commit {commit}")));
+        let has_pack = match Response::from_line_reader(version, HASH, &mut answer, true, false).map_err(failed) {
+            Ok(response) => response.has_pack(),
+            // The words of git-upload-pack.
+            Err(error) if error.to_string().contains("not our ref") => false,
+            Err(error) => return Err(error),
+        };
+        if !has_pack {
+            return Err(invalid(format!("the server has no commit {commit}; check that it was pushed")));
         }
         self.backend.allow(MAX_PACK.min(max_bytes));
         let server_error = Rc::new(RefCell::new(None));

@@ -189,7 +189,7 @@ async fn a_build_gets_the_files_of_a_commit() {
     for (fragment, why) in [
         ("#nosuch", "no branch or tag"),
         ("#:nosuch", "no directory"),
-        (&format!("#{}", "1".repeat(40)), "not our ref"),
+        (&format!("#{}", "1".repeat(40)), "has no commit"),
         ("/nosuch.git", "404 Not Found"),
     ] {
         let error = fetch(fragment).await.err().unwrap();

@@ -46,14 +46,12 @@ pub(super) fn check(stack: &str, settings: &SourceSettings) -> Result<(), Error>
     };
     let location = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://")).unwrap_or_default();
     let server = location.split('/').next().unwrap_or_default();
+    // A password may contain slashes. Then the text before the first one only looks like a host and a port.
+    let has_credentials = server.contains('@') || server.contains(':') && location.contains('@');
     let is_inside = |path: &String| !path.starts_with('/') && path.split('/').all(|part| part != "..");
     let checks = [
         (settings.encoded_len() <= MAX_BYTES, "the settings are too long", "use at most 4 kB"),
-        (
-            !server.contains('@'),
-            "the URL contains credentials, which all viewers would see",
-            "use --credentials SECRET",
-        ),
+        (!has_credentials, "the URL contains credentials, which all viewers would see", "use --credentials SECRET"),
         (
             !server.is_empty() && is_plain(location, "?#"),
             "invalid repository URL",
@@ -61,7 +59,7 @@ pub(super) fn check(stack: &str, settings: &SourceSettings) -> Result<(), Error>
         ),
         (branch.chars().all(|character| character > ' '), "invalid branch name", "use one such as main"),
         (paths.iter().all(is_inside), "a path points outside the repository", "use one such as deploy/compose.yaml"),
-        (INTERVALS.contains(&duration(settings.interval_ns)), "invalid interval", "use 5s to 24h"),
+        (INTERVALS.contains(&duration(settings.interval_ns)), "invalid interval for polling", "use 5s to 24h"),
         (is_plain(webhook_host, "/,*:"), "invalid host name of a webhook", "use one such as hooks.example.com"),
     ];
     checks.into_iter().find(|(is_valid, ..)| !is_valid).map_or(Ok(()), |(_, why, hint)| Err(Error::refused(why, hint)))

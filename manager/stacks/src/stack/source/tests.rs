@@ -66,6 +66,7 @@ fn settings_are_validated() {
     let with_url = |url: &str| SourceSettings { url: url.to_owned(), ..good.clone() };
     for (bad, expected) in [
         (with_url("https://ada:sesame@git.example.com/shop.git"), "contains credentials"),
+        (with_url("https://ada:ses/ame@git.example.com/shop.git"), "contains credentials"),
         (with_url("git@git.example.com:shop.git"), "invalid repository URL"),
         (with_url("https://git.example.com/shop.git#main"), "invalid repository URL"),
         (with_url("file:///etc"), "invalid repository URL"),
