@@ -179,7 +179,8 @@ pub(crate) enum Command {
 
 /// The definition that the parser, the help, the manual pages and completion share.
 pub(crate) fn definition(version: &BinaryVersion) -> clap::Command {
-    help::attach(allow_hyphen_values(Cli::command().version(version_text(version))))
+    let command = Cli::command().version(version_text(version));
+    help::attach(hide_empty_defaults(allow_hyphen_values(command)))
 }
 
 /// What `skep --version` prints after the name.
@@ -228,6 +229,15 @@ fn allow_hyphen_values(command: clap::Command) -> clap::Command {
         if one && is_option { arg.allow_hyphen_values(true) } else { arg }
     });
     command.mut_subcommands(allow_hyphen_values)
+}
+
+/// Keeps `[default: ""]` out of the help.
+fn hide_empty_defaults(command: clap::Command) -> clap::Command {
+    let command = command.mut_args(|arg| {
+        let is_empty = matches!(arg.get_default_values(), [value] if value.is_empty());
+        if is_empty { arg.hide_default_value(true) } else { arg }
+    });
+    command.mut_subcommands(hide_empty_defaults)
 }
 
 #[cfg(test)]
