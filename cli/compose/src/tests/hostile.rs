@@ -86,11 +86,11 @@ fn small_files_that_expand_to_gigabytes_are_refused() {
             String::new(),
             "more than 32 nested levels",
         ),
-        ("include: [other.yaml]".to_owned(), "include: [compose.yaml]".to_owned(), "circle"),
+        ("include: [other.yaml]".to_owned(), "include: [compose.yaml]".to_owned(), "cycle"),
         (
             "services: { a: { extends: { file: other.yaml, service: a } } }".to_owned(),
             "services: { a: { extends: { file: compose.yaml, service: a } } }".to_owned(),
-            "circle",
+            "cycle",
         ),
     ] {
         let error = Example::new(&format!("{text}\n#--- other.yaml\n{other}")).error();

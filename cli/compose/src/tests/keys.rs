@@ -244,7 +244,7 @@ fn a_key_that_protects_and_can_not_take_effect_is_refused() {
         ("gpus: [{ count: 1, device_ids: ['0'] }]", "gpus: give either a number"),
         (
             "deploy: { resources: { reservations: { devices: [{ capabilities: [tpu] }] } } }",
-            "deploy.resources.reservations.devices: only GPUs",
+            "deploy.resources.reservations.devices: unsupported device request",
         ),
         ("runtime: runsc", "runtime: not possible in a swarm"),
         ("read_only: $UNSET", "read_only: write true or false"),

@@ -404,7 +404,7 @@ fn what_would_fail_is_refused_before_anything_changes() {
                 world.update("db", |spec| container(spec).mounts.push(Mount { target: "/srv".into(), ..bind }));
             },
             "node1",
-            "service db also uses /srv of node host-node0",
+            "service db also uses /srv on node host-node0",
         ),
     ];
     for (change, node, expected) in table {
@@ -423,7 +423,7 @@ fn a_volume_that_a_service_adds_during_a_move_is_not_left_behind() {
     w.update("backup", |spec| *spec = mounting("backup", &["data", "dumps"]));
     w.rest(6);
     assert_on(&mut w, "node0", "grown");
-    assert!(moves::find(&w.state, "data").unwrap().error.contains("volume dumps"));
+    assert!(moves::find(&w.state, "data").unwrap().error.contains("another volume, dumps"));
 }
 
 #[test]

@@ -295,7 +295,7 @@ fn a_subnet_that_a_node_has_addresses_in_is_refused_and_never_chosen() {
         (["172.22.0.0/16", "172.22.3.0/24"], false, "overlap"),
         (["172.22.0.0/16", "172.20.0.0/24"], false, "172.20.0.7"),
         (["172.22.0.0/16", "172.23.0.0/24"], true, "IPv6"),
-        (["172.22.0.0/16", ""], false, "needs a subnet"),
+        (["172.22.0.0/16", ""], false, "must specify a subnet"),
     ] {
         let error = several(&subnets, ipv6).expect_err(word);
         assert!(error.contains(word), "{error}");
@@ -327,7 +327,7 @@ fn a_machine_on_a_network_with_the_addresses_of_another_one_does_not_join() {
     let joining = |world: &Stepper, subnet: &str| validate::joining(&world.state, &[subnet.to_owned()]);
     assert_eq!(joining(&w, "192.168.1.0/24"), Ok(()));
     let refused = joining(&w, "10.0.0.0/16").unwrap_err().to_string();
-    assert!(refused.contains("on 10.0.0.0/16, which overlaps with 10.0."), "{refused}");
+    assert!(refused.contains("subnet 10.0.0.0/16 overlaps with 10.0."), "{refused}");
     // A node of this subnet is already a member, so others from the same subnet may join.
     let mut node = w.state.nodes().next().unwrap().as_ref().clone();
     node.description.get_or_insert_default().networks = vec!["10.0.0.0/16".into()];

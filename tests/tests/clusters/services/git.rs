@@ -164,7 +164,7 @@ fn only_changes_are_deployed_and_faults_of_the_repository_remove_nothing() -> Re
     shop.push(&[("deploy/jobs.yaml", "services: {root: {image: busybox, volumes: ['/:/host']}}")])?;
     shop.await_condition("commit-refused", "bind")?;
     shop.push(&[("deploy/jobs.yaml", "services: {thief: {build: {context: ., dockerfile: /proc/self/environ}}}")])?;
-    shop.await_condition("commit-refused", "can't use /proc/self/environ")?;
+    shop.await_condition("commit-refused", "shop_thief from /proc/self/environ")?;
     let pointer = "version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 12345\n";
     shop.push(&[("deploy/jobs.yaml", &jobs), ("deploy/web/logo.png", pointer)])?;
     shop.await_condition("commit-refused", "deploy/web/logo.png is stored in Git LFS")?;

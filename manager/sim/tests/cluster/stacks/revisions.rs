@@ -45,7 +45,7 @@ fn a_request_with_any_error_changes_nothing() {
         (request(document(circle)), "dependency cycle between services: a, b"),
         (
             request(document([service("a", "1"), after(service("b", "1"), "a", Completed)])),
-            "waits for service a to complete",
+            "service a is not a one-time job",
         ),
         (DeployStackRequest { expected_revision: Some(0), ..request(last(|_| {})) }, "is at revision 1, not 0"),
         (rollback(0), "has no earlier successful revision"),

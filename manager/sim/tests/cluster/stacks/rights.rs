@@ -433,7 +433,7 @@ fn a_token_does_not_become_the_registry_or_a_server_of_others() {
     assert!(named.unwrap_err().to_string().contains("stack shop serves a path on bank.test"));
     let proxy = document([with(service("edge_proxy", "proxy"), |spec| attach(spec, "shop_x"))]);
     let attached = shop.send(&DeployStackRequest { name: "edge".to_owned(), ..request(proxy) });
-    assert!(attached.unwrap_err().to_string().contains("has the name api.bank.test"));
+    assert!(attached.unwrap_err().to_string().contains("uses the name api.bank.test"));
 
     let infra =
         |image| DeployStackRequest { name: "infra".to_owned(), ..request(document([service("infra_agent", image)])) };
