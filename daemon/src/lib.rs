@@ -207,9 +207,9 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         loaded.cancel();
         tracing::info!(version = VERSION, "daemon ready");
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-        if is_service() {
-            servers.spawn(stop.clone().run_until_cancelled_owned(host::watchdog::notify_systemd()));
-        }
+        let watched = Arc::clone(&node);
+        let watchdog = host::watchdog::notify_systemd(move || watched.has_sealed_keys());
+        servers.spawn(stop.clone().run_until_cancelled_owned(watchdog));
         replaced = tokio::select! {
             () = wait_for_stop_signal(&mut term, &mut int, &mut hup, &reload) => None,
             path = binary.wait_for_replacement() => Some(path.to_owned()),

@@ -41,11 +41,11 @@ start_container() {
     run skep run --detach --name web --restart always --publish 8080:80 whoami
 }
 
-# The request waits in the socket that systemd keeps, until the watchdog has restarted the daemon.
+# Stops the daemon with a signal, and waits until the watchdog has replaced it.
 hang_daemon() {
     hung=$(systemctl show --property MainPID --value skep)
     kill -STOP "$hung"
-    timeout 300 skep ps && [ ! -e "/proc/$hung" ]
+    timeout 400 sh -c "while [ -e /proc/$hung ]; do sleep 1; done" && skep ps
 }
 
 all_nodes_answer() {

@@ -38,6 +38,11 @@ impl Node {
         }
     }
 
+    /// Whether this node stores its keys encrypted, as a manager does with autolock.
+    pub(crate) fn has_sealed_keys(&self) -> bool {
+        self.member().is_some_and(|member| member.identity().seal().key().is_some())
+    }
+
     pub(super) fn is_locked(&self) -> bool {
         matches!(*self.membership_state.read(), MembershipState::Locked)
     }

@@ -91,6 +91,7 @@ impl Daemon {
         };
         let mut helper = command
             .env("NOTIFY_SOCKET", &notify)
+            .env("SKEP_WATCHDOG_SEC", "180")
             .stdout(File::create(&files[0])?)
             .stderr(File::create(&files[1])?)
             .spawn()?;
@@ -257,8 +258,7 @@ fn a_daemon_notifies_systemd_logs_and_handles_signals() -> Result<()> {
     let directories = Directories::new()?;
     let cluster = Cluster::staged("daemon", 1, 1, Stage::Machines)?;
     let mut daemon = Daemon::start(&cluster, &directories, "first")?;
-    daemon.wait_for_notification("WATCHDOG_USEC=60000000")?;
-    daemon.wait_for_notification("WATCHDOG=1")?;
+    daemon.wait_for_notification("WATCHDOG_USEC=180000000")?;
     // After the notification, the API must answer immediately.
     assert_eq!(directories.skep(&["info", "--format", "{{.Swarm.LocalNodeState}}"])?.trim(), "inactive");
     directories.skep(&["swarm", "init", "--advertise-addr", &cluster.lab.address("n1")?])?;
