@@ -127,6 +127,14 @@ impl BackupPlan {
         BACKUP_EXCLUDE.parse(labels).unwrap_or(false)
     }
 
+    /// Sets or removes the label for [`Self::is_excluded`].
+    pub fn set_excluded(labels: &mut Labels, is_excluded: bool) {
+        labels.remove(BACKUP_EXCLUDE.name);
+        if is_excluded {
+            BACKUP_EXCLUDE.set(labels, true);
+        }
+    }
+
     /// Those labels of a volume that are about backups, valid or not.
     pub fn labels(all: &Labels) -> Labels {
         let own = all.iter().filter(|(name, _)| name.starts_with(PREFIX));

@@ -51,6 +51,7 @@ pub(crate) fn with_defaults_of_mounts(engine: &Engine, volume: &str, plan: Backu
     let mut stated = mounts.filter_map(|options| BackupPlan::parse_any(&options.labels).ok());
     match stated.find(BackupPlan::has_commands) {
         Some(BackupPlan { before, after, archive, dump, container, .. }) => {
+            let container = if plan.container.is_empty() { container } else { plan.container.clone() };
             BackupPlan { before, after, archive, dump, container, is_confined: true, ..plan }
         }
         None => plan,

@@ -15,7 +15,7 @@ use super::reports::is_lost;
 pub fn note_plan(state: &State, request: &BackupPlanRequest) -> Option<Action> {
     let volume = state.volume(VolumeId::new(&request.volume))?;
     let mut next = Volume::clone(&volume);
-    if volume.backup_labels == request.labels {
+    if BackupPlan::is_same(&volume.backup_labels, &request.labels) {
         // Its node will report no change.
         next.backup_unconfirmed = false;
     } else {

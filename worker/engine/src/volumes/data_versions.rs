@@ -41,12 +41,16 @@ impl Volumes {
     fn follow_mount_plan(&self, service: &str, mount: &Mount) {
         let plan = BackupPlan::labels(&wanted(mount).labels);
         let changed = self.change(&mount.source, |volume| {
-            if !plan.is_empty() {
-                (volume.mount_plan, volume.mount_plan_service) = (plan, service.to_owned());
-            } else if volume.mount_plan_service == service
-                && std::mem::take(&mut volume.mount_plan) == BackupPlan::labels(&volume.labels)
-            {
+            if plan.is_empty() && volume.mount_plan_service != service {
+                return;
+            }
+            let former = std::mem::replace(&mut volume.mount_plan, plan.clone());
+            service.clone_into(&mut volume.mount_plan_service);
+            if plan.is_empty() && former == BackupPlan::labels(&volume.labels) {
                 BackupPlan::replace(&mut volume.labels, plan);
+            } else if BackupPlan::is_excluded(&former) != BackupPlan::is_excluded(&plan) {
+                // That is about the backups of the swarm, so it applies beside a user's plan.
+                BackupPlan::set_excluded(&mut volume.labels, BackupPlan::is_excluded(&plan));
             }
         });
         if let Err(error) = changed {

@@ -80,6 +80,10 @@ fn due_for_swarm(state: &State, now: UnixTime, running: &[BackupJob]) -> Vec<Bac
     jobs
 }
 
+fn has_commands(labels: &Labels) -> bool {
+    BackupPlan::parse_any(labels).is_ok_and(|plan| plan.has_commands())
+}
+
 fn due_on_node(state: &State, node: &Node, now: UnixTime) -> Vec<String> {
     let due_attempt = |name: &str, copy: &VolumeFacts| {
         // A node of an earlier version reports no attempts, and has a scheduler of its own.
@@ -88,8 +92,11 @@ fn due_on_node(state: &State, node: &Node, now: UnixTime) -> Vec<String> {
         // The former node of the volume may have made this backup.
         let good_ns = volume.as_ref().and_then(|volume| volume.own_backup.as_ref()).map_or(0, |good| good.started_ns);
         let is_postponed = || {
-            BackupPlan::parse_any(&copy.backup_labels).is_ok_and(|plan| plan.has_commands())
-                && volume.as_ref().is_some_and(|volume| may_be_starting(state, volume, attempt_ns, now))
+            // A plan without commands uses those of the mount.
+            volume.as_deref().is_some_and(|volume| {
+                (has_commands(&copy.backup_labels) || has_commands(&volume.labels))
+                    && may_be_starting(state, volume, attempt_ns, now)
+            })
         };
         (is_due(&copy.backup_labels, &[copy.created_ns, attempt_ns, good_ns], now) && !is_postponed())
             .then_some(attempt_ns)
