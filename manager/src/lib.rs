@@ -143,7 +143,7 @@ pub enum Error {
     )]
     Forced(#[source] store::Error),
     /// No manager accepted the request to join or leave the Raft group.
-    #[error("this node failed to join or leave the group of managers at {address}: {reason}")]
+    #[error("manager {address} did not update the list of managers: {reason}")]
     Membership {
         /// The manager that was asked last.
         address: String,

@@ -28,8 +28,8 @@ pub(crate) enum Error {
     Older { dir: PathBuf },
     /// The file contains no number.
     #[error(
-        "the format version file {path} is damaged; replace its content with the number {OLDEST_DISK}. Don't start an \
-         older version of Skep than this node ran before"
+        "the format version file {path} is damaged; replace its content with the number {OLDEST_DISK}, then start the \
+         newest version of Skep that this node has run"
     )]
     Damaged { path: PathBuf },
     /// The file can't be read or written.

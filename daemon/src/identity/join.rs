@@ -173,7 +173,7 @@ fn check_answer(
         || subject.cluster_id != answer.cluster_id
         || subject.role != answer.role()
     {
-        return Err(invalid("the subject of the certificate does not match the answer".into()));
+        return Err(invalid("the certificate that it issued is for another node or role".into()));
     }
     identity.check(clock.now()).map_err(|error| invalid(error.to_string()))?;
     Ok(identity)

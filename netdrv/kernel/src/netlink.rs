@@ -221,7 +221,7 @@ pub(crate) enum Error {
     Namespace(#[from] ns::Error),
     #[error("netlink socket: {}", std::io::Error::from(*.0))]
     Socket(Errno),
-    #[error("no answer from the kernel within {} s", DEADLINE.as_secs())]
+    #[error("the kernel did not answer a netlink request within {} s", DEADLINE.as_secs())]
     TimedOut,
     #[error("{}{}", std::io::Error::from(*.0), .1.as_deref().map(|t| format!(" ({t})")).unwrap_or_default())]
     Refused(Errno, Option<String>),

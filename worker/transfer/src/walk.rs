@@ -38,7 +38,7 @@ impl Pinned {
             opened => Self::new(opened?.into())?,
         };
         if entry.metadata.is_dir() && entry.metadata.dev() != self.metadata.dev() {
-            return Err(io::Error::other("it is another file system; unmount it"));
+            return Err(io::Error::other("another file system is mounted there, inside the volume; unmount it"));
         }
         Ok(Some(entry))
     }

@@ -37,7 +37,7 @@ pub(super) async fn disable(client: &Client, named: NamedCopy<'_>) -> Result<()>
     let known = volumes_of_swarm(client).await.unwrap_or_default();
     let copy = named.located(&known)?;
     client.backups(copy.name, copy.node).remove_schedule().await?;
-    line(format!("Scheduled backups of volume {} are off. Swarm backups are not affected.", copy.name))?;
+    line(format!("Scheduled backups of volume {} are off.", copy.name))?;
     let is_followed = known.iter().any(|volume| volume.name == copy.name && !volume.copies.is_empty());
     if is_followed && client.swarm().backups().await.is_ok_and(|status| status.next.is_some()) {
         note("The backups of the swarm still include it, unless its mount has the label skep.backup.exclude=true.");

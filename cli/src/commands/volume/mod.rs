@@ -58,7 +58,7 @@ pub(crate) enum Command {
     /// Remove one or more volumes
     #[command(visible_alias = "remove")]
     Rm {
-        /// Do not error if the volume does not exist
+        /// Do not error if the volume does not exist, and remove a retained copy even if it may be the last one
         #[arg(short, long)]
         force: bool,
         /// Names of the volumes. Use NODE/NAME for a volume on another node. If you remove a missing volume, its tasks

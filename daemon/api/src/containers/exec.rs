@@ -131,7 +131,9 @@ pub(crate) async fn inspect(
 ) -> Result<Json<Value>, ApiError> {
     // The streams were cut, and Docker's client takes a missing exit code for 0.
     if ending.is_cancelled() {
-        return Err(ApiError::unavailable("the daemon is stopping, so the input and output of exec may be incomplete"));
+        return Err(ApiError::unavailable(
+            "the daemon stopped during the command, so its exit code is unknown and its output may be incomplete",
+        ));
     }
     if params.flag(DELIVERED) {
         engine.containers().confirm_exec_output(&id, relay(&headers))?;

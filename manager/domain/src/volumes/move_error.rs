@@ -55,7 +55,7 @@ pub enum MoveError {
     ))]
     Outdated { volume: String, node: String, time: String },
     #[error("{}", Hinted::new(
-        format!("node {node} has two copies of volume {volume}: a new one, and one from {time}"),
+        format!("node {node} has two copies of volume {volume}: a newly created one, and one retained since {time}"),
         choice_hint(volume, node),
     ))]
     TwoCopies { volume: String, node: String, time: String },

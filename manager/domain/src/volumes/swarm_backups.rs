@@ -99,7 +99,7 @@ pub fn enabled(state: &State) -> Option<SwarmBackups> {
 pub fn check(state: &State, settings: &BackupSettings) -> Result<Arc<Secret>, Error> {
     let BackupSettings { target, secret: name, schedule, .. } = settings;
     if target.len() + schedule.len() > MAX_SETTINGS_BYTES {
-        return Err(Error::Invalid("target or schedule", "it is too long".to_owned()));
+        return Err(Error::Invalid("target or schedule", format!("together they exceed {MAX_SETTINGS_BYTES} bytes")));
     }
     if !target.starts_with('/') && !target.starts_with("s3://") {
         return Err(Error::Invalid("target", "use the absolute path of a directory, or s3://BUCKET/PATH".to_owned()));

@@ -146,7 +146,7 @@ impl Volumes {
             );
             return Ok(());
         }
-        tracing::warn!(volume = name, "the volume's labels and options were lost; its data is intact");
+        tracing::warn!(volume = name, "the volume's labels and options were lost; its files are still there");
         self.insert_with(NewVolume { name: name.to_owned(), ..NewVolume::default() }, None).map(drop)
     }
 
